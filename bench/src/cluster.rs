@@ -18,7 +18,6 @@ use crate::quiet;
 const NBD_MAGIC: &[u8; 8] = b"NBDMAGIC";
 /// Pause between two looks.
 const POLL: Duration = Duration::from_millis(20);
-const LEVEL_LIMIT: Duration = Duration::from_secs(60);
 /// Longest wait for an answer of the metadata, which give up what takes longer than a few seconds themselves.
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
 /// With less left, the data of earlier clusters go before another one is made: the largest takes 50 GiB.
@@ -171,18 +170,6 @@ impl Cluster {
     /// Runs the `ashlar` command and reads its JSON.
     pub fn ashlar(&self, arguments: &[&str]) -> Result<Value> {
         ashlar(&self.directory, arguments, self.traces.as_deref())
-    }
-
-    /// Waits until all processes have told that they know what this feature level brings.
-    pub fn wait_level(&self, level: u64) -> Result<()> {
-        let began = Instant::now();
-        while self.ashlar(&["cluster", "status"])?["feature_level"].as_u64() < Some(level) {
-            if began.elapsed() > LEVEL_LIMIT {
-                bail!("the cluster does not get to feature level {level}");
-            }
-            std::thread::sleep(POLL);
-        }
-        Ok(())
     }
 
     /// All is well, nobody needs to look at the data: [`delete`] may have them, once the cluster is dropped. (Not earlier: deleting

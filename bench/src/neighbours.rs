@@ -178,8 +178,6 @@ pub fn measure(size: Size, work: &Path) -> Result<Report> {
             &bytes,
         ])?;
     }
-    // Limits are for clusters in which everybody knows them.
-    cluster.wait_level(2)?;
     let server = Server::nbd_client(&cluster, &exports, &work.join("nbd-client.log"))?;
     let [quiet, noisy] = exports.map(|(export, socket)| Target::Nbd { socket, export });
     for (name, target) in [("a quiet volume", &quiet), ("a busy one", &noisy)] {

@@ -111,8 +111,6 @@ pub fn measure(size: Size, work: &Path) -> Result<Report> {
     let bytes = VOLUME_BYTES.to_string();
     let volume = ["--replicas", "3", "--size", &bytes];
     cluster.ashlar(&[&["volume", "create", VOLUME][..], &volume].concat())?;
-    // Limits are for clusters in which everybody knows them.
-    cluster.wait_level(2)?;
     let sockets = tempfile::tempdir()?;
     let mut bench = Bench {
         size,

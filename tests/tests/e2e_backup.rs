@@ -170,10 +170,6 @@ fn round(world: &World<'_>, volume: &str) -> Vec<(String, Vec<u8>)> {
 }
 
 fn restore_and_compare(world: &World<'_>, backups: &[(String, Vec<u8>)], prefix: &str) {
-    wait_until("feature level 2", Duration::from_secs(60), || {
-        let status = world.cluster.json(&["cluster", "status"]);
-        (status["feature_level"].as_u64() >= Some(2)).then_some(())
-    });
     for (number, (id, expected)) in backups.iter().enumerate() {
         let name = format!("{prefix}-{number}");
         world.ok(&["restore", id, "--volume", &name]);

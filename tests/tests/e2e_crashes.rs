@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use ashlar_platform::sim::Rng;
-use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, NbdClient, times, wait_until};
+use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, NbdClient, times};
 use rustix::process::Signal;
 
 /// Blocks that the writers use: few, so that writes meet.
@@ -239,10 +239,6 @@ fn without_a_metadata_majority_io_goes_on_and_waits_only_when_a_replica_fails() 
 fn a_client_that_was_killed_is_started_again_or_its_volume_is_taken_from_it() {
     let cluster = Cluster::up(ClusterSpec::default());
     cluster.volume("v", "64MiB", 3);
-    wait_until("feature level 2", Duration::from_secs(60), || {
-        let status = cluster.json(&["cluster", "status"]);
-        (status["feature_level"].as_u64() >= Some(2)).then_some(())
-    });
     let use_and_kill = |args: &[&str], found: u64| {
         let export = Export::start_with(&cluster, "v", "v", args);
         let mut client = NbdClient::connect_unix(export.socket(), "v").unwrap();

@@ -1,10 +1,8 @@
 //! The Controller service against a real metadata cluster, as the sidecars use it.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
-use std::time::Duration;
-
 use ashlar_tests::e2e::csi::{Driver, block, create, mount};
-use ashlar_tests::e2e::{Cluster, ClusterSpec, go_tool, have, run, wait_until};
+use ashlar_tests::e2e::{Cluster, ClusterSpec, go_tool, have, run};
 use csi_driver::rpc::volume_capability::access_mode::Mode;
 use csi_driver::rpc::{self, CapacityRange};
 use tonic::Code;
@@ -336,10 +334,6 @@ fn a_volume_is_published_to_one_node_at_a_time() {
 #[test]
 fn a_raw_block_volume_is_published_to_several_nodes_that_share_it() {
     let world = world();
-    wait_until("feature level 2", Duration::from_secs(60), || {
-        let status = world.cluster.json(&["cluster", "status"]);
-        (status["feature_level"].as_u64() >= Some(2)).then_some(())
-    });
     world.runtime.block_on(async {
         let mut controller = world.driver.controller();
         let shared = Some(block(Mode::MultiNodeMultiWriter));
@@ -456,10 +450,6 @@ fn volumes_are_listed_by_pages_and_grow_and_count_against_the_capacity() {
 #[test]
 fn replicas_and_limits_come_from_both_classes_and_change_together() {
     let world = world();
-    wait_until("feature level 2", Duration::from_secs(60), || {
-        let status = world.cluster.json(&["cluster", "status"]);
-        (status["feature_level"].as_u64() >= Some(2)).then_some(())
-    });
     let map = |pairs: &[(&str, &str)]| {
         let pairs = pairs.iter();
         pairs

@@ -4,7 +4,7 @@
 
 use ashlar_tests::e2e::csi::CsiNode;
 use ashlar_tests::e2e::uml::{HOST_ADDRESS, Network, PROGRAMS};
-use ashlar_tests::e2e::{Cluster, Helper, binary, go_tool, have, wait_until};
+use ashlar_tests::e2e::{Cluster, Helper, binary, go_tool, have};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -55,14 +55,6 @@ fn world() -> Option<World> {
         cluster,
         _network: network,
     })
-}
-
-/// Waits until the cluster may use what is new.
-fn wait_level(cluster: &Cluster) {
-    wait_until("feature level 2", MINUTE, || {
-        let status = cluster.json(&["cluster", "status"]);
-        (status["feature_level"].as_u64() >= Some(2)).then_some(())
-    });
 }
 
 /// Whether a file below a directory has the marker.
@@ -299,7 +291,6 @@ fn change_key(path: &str, body: &str) -> String {
 }
 
 fn keys_rotate_under_fio_and_the_old_ones_open_nothing_afterwards(world: &mut World) {
-    wait_level(&world.cluster);
     let _vault = start_vault(&world.cluster);
     let node = &mut world.node;
     let volume = node.ok(&format!("csi create rotated $((256<<20)) {ENCRYPTED}"));
@@ -385,7 +376,6 @@ fn nodes_that_begin_to_share_a_volume_at_the_same_time_use_one_key() {
     let network = Network::new(2);
     let cluster = Cluster::up(network.cluster());
     cluster.ok(&["pool", "create", "default"]);
-    wait_level(&cluster);
     let mut nodes = [1, 2].map(|number| {
         let mut node = CsiNode::boot(&network, &cluster, number);
         let others_reach = format!("--share-ip 10.77.0.1{number}");

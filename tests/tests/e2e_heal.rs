@@ -30,13 +30,6 @@ fn replicas(cluster: &Cluster, volume: &str) -> (Vec<String>, bool) {
     (nodes, in_sync)
 }
 
-fn wait_second_level(cluster: &Cluster) {
-    wait_until("the feature level", Duration::from_secs(30), || {
-        let status = cluster.json(&["cluster", "status"]);
-        (status["feature_level"].as_u64() >= Some(2)).then_some(())
-    });
-}
-
 /// Writes, round after round, until the volume has three good copies and none on a node; where they are.
 fn write_until_replaced(
     cluster: &Cluster,
@@ -153,7 +146,6 @@ fn a_disk_that_was_removed_and_returns_frees_what_it_had() {
         disks.find(|d| d["node"] == victim.as_str()).cloned()
     };
     let id = disk().unwrap()["id"].as_str().unwrap().to_owned();
-    wait_second_level(&cluster);
     cluster.ok(&["dev", "kill", &daemon]);
     cluster.ok(&["volume", "delete", "deleted", "--yes"]);
     wait_until("another third copy", Duration::from_secs(60), || {
@@ -366,7 +358,6 @@ fn a_volume_that_is_only_read_is_rebuilt_until_no_old_copy_is_left() {
     }
     drop(client);
     assert!(export.stop().success());
-    wait_second_level(&cluster);
 
     let reader = Export::start_with(&cluster, "v", "reader", &["--read-only"]);
     let reads = Arc::new(AtomicU64::new(0));

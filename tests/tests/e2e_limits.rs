@@ -14,10 +14,6 @@ const MIB: u64 = 1 << 20;
 fn cluster() -> Cluster {
     let cluster = Cluster::up(ClusterSpec::default());
     cluster.volume("v", "256MiB", 3);
-    wait_until("feature level 2", LIMIT, || {
-        let status = cluster.json(&["cluster", "status"]);
-        (status["feature_level"].as_u64() >= Some(2)).then_some(())
-    });
     cluster
 }
 

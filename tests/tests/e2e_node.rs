@@ -416,11 +416,6 @@ fn a_volume_is_rebuilt_while_its_node_is_frozen_and_goes_on_there_afterwards() {
         replace_after: Some(10),
         ..network.cluster()
     });
-    // Before that no client can say that it comes back.
-    wait_until("the feature level", MINUTE, || {
-        let status = cluster.json(&["cluster", "status"]);
-        (status["feature_level"].as_u64() >= Some(2)).then_some(())
-    });
     let mut node = AttachNode::boot(&network, &cluster, 1, "node-1");
     mount(&cluster, &mut node, "1GiB");
     let before = node.attachment("data");

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ashlar_tests::e2e::csi::Driver;
-use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, NbdClient, have, run_ok, wait_until};
+use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, NbdClient, have, run_ok};
 use csi_driver::rpc;
 use tonic::Code;
 
@@ -322,10 +322,6 @@ fn a_detached_volume_is_reverted_also_after_an_interruption() {
     assert!(interrupted > 0, "none was killed on the way");
 
     // Nor is a dead one in the way of who wants another snapshot, or the volume deleted.
-    wait_until("feature level 2", Duration::from_secs(60), || {
-        let status = cluster.json(&["cluster", "status"]);
-        (status["feature_level"].as_u64() >= Some(2)).then_some(())
-    });
     let (other, image_of) = match leave_half_reverted(&cluster) {
         "one" => ("two", &two),
         _ => ("one", &one),

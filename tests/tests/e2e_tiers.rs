@@ -44,10 +44,6 @@ fn tiers() -> Cluster {
             (pool["disks"] == 3).then_some(())
         });
     }
-    wait_until("feature level 2", LIMIT, || {
-        let status = cluster.json(&["cluster", "status"]);
-        (status["feature_level"].as_u64() >= Some(2)).then_some(())
-    });
     cluster
 }
 

@@ -43,6 +43,8 @@ pub struct DevCluster {
     pub preallocate: bool,
     /// Bytes of each new disk's log, if not those that its size gives it.
     pub log_bytes: Option<u64>,
+    /// It was made just now, so that no client of an older release can hold its feature level back.
+    is_new: bool,
     _lock: std::fs::File,
 }
 
@@ -81,6 +83,7 @@ impl DevCluster {
             state: State::load_existing(&directory)?,
             preallocate: false,
             log_bytes: None,
+            is_new: false,
             directory,
             _lock: lock,
         })
@@ -95,7 +98,9 @@ impl DevCluster {
         let directory = directory
             .canonicalize()
             .context(|| format!("find {}", directory.display()))?;
-        let state = match State::load(&directory)? {
+        let found = State::load(&directory)?;
+        let is_new = found.is_none();
+        let state = match found {
             Some(state) => {
                 spec(Some(&state.spec))?;
                 state
@@ -120,6 +125,7 @@ impl DevCluster {
             state,
             preallocate: false,
             log_bytes: None,
+            is_new,
             _lock: lock,
         })
     }
@@ -411,7 +417,8 @@ impl DevCluster {
         Metadata::new(self.state.spec.member_addresses(), timeout, tls)
     }
 
-    /// Waits until a leader is known, and every daemon that runs is alive in the metadata with its disks.
+    /// Waits until a leader is known, and every daemon that runs is alive in the metadata with its disks. A new cluster has the feature
+    /// level of its release then: until it does, it refuses limits, shared volumes and more.
     pub async fn wait_ready(&self, timeout: Duration) -> Result<()> {
         let deadline = Instant::now() + timeout;
         let mut missing = "the metadata".to_owned();
@@ -451,6 +458,12 @@ impl DevCluster {
         let cluster = metadata.cluster().await?;
         if cluster.leader_id == 0 {
             return Ok(Some("no metadata leader yet".to_owned()));
+        }
+        if self.is_new && cluster.feature_level < cluster.speaks_level {
+            return Ok(Some(format!(
+                "feature level {} so far",
+                cluster.feature_level
+            )));
         }
         let nodes = metadata.nodes().await?;
         let disks = metadata.disks().await?;
