@@ -139,7 +139,7 @@ pub async fn register_nodes(metadata: &str, names: &[String]) -> Result<()> {
     let mut client = metadata_client(metadata).await?;
     for name in names {
         let request = pb::RegisterNodeRequest {
-            request_id: csi_driver::metadata::request_id(),
+            request_id: ashlar_platform::random::request_id(),
             node_id: Vec::new(),
             name: name.clone(),
             labels: std::collections::HashMap::new(),

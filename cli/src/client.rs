@@ -49,11 +49,6 @@ type Attempt<'a> = LocalBoxFuture<'a, std::result::Result<(), Status>>;
 /// Makes them.
 type Ask<'a> = dyn Fn(MetadataClient<Channel>) -> Attempt<'a> + 'a;
 
-/// A fresh request id.
-pub fn request_id() -> Vec<u8> {
-    uuid::Uuid::new_v4().into_bytes().to_vec()
-}
-
 /// Opens a channel to `host:port` (or a full URI).
 fn endpoint(address: &str) -> Result<Endpoint> {
     let uri = if address.contains("://") {

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use ashlar_platform::grpc;
 use ashlar_platform::identity::Tls;
+use ashlar_platform::random::request_id;
 use ashlar_platform::telemetry::carry;
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::metadata as pb;
@@ -54,11 +55,6 @@ pub struct BadAddress {
     address: String,
     #[source]
     source: tonic::transport::Error,
-}
-
-/// A fresh request id.
-pub fn request_id() -> Vec<u8> {
-    uuid::Uuid::new_v4().into_bytes().to_vec()
 }
 
 impl Metadata {

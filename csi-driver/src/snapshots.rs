@@ -5,12 +5,13 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use ashlar_platform::random::request_id;
 use ashlar_proto::ids::{SnapshotGroupId, SnapshotId};
 use ashlar_proto::rpc::metadata as pb;
 use prost_types::Timestamp;
 
 use crate::errors::{Error, Result};
-use crate::metadata::{Metadata, request_id};
+use crate::metadata::Metadata;
 use crate::parameters::NAME_LABEL;
 use crate::{rpc, validate, volume_id};
 

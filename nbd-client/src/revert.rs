@@ -175,7 +175,7 @@ impl Revert {
             return Ok(true);
         }
         let request = pb::BeginRevertRequest {
-            request_id: random::bytes::<16>().to_vec(),
+            request_id: random::request_id(),
             volume_id: self.volume.to_vec(),
             snapshot_id: self.snapshot.to_vec(),
         };
@@ -201,7 +201,7 @@ impl Revert {
     /// Refused if somebody opened the volume since the close in `epoch`.
     async fn end(&self, host: &Host, client: ClientId, epoch: u64) -> Result<(), RevertError> {
         let request = pb::EndRevertRequest {
-            request_id: random::bytes::<16>().to_vec(),
+            request_id: random::request_id(),
             volume_id: self.volume.to_vec(),
             snapshot_id: self.snapshot.to_vec(),
             client_id: client.to_vec(),

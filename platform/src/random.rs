@@ -36,6 +36,12 @@ pub fn bytes<const N: usize>() -> [u8; N] {
     bytes
 }
 
+/// Names a request to a daemon or to the metadata cluster, so that it is carried out once however often it is sent: 16 bytes.
+#[must_use]
+pub fn request_id() -> Vec<u8> {
+    bytes::<16>().to_vec()
+}
+
 /// A random number.
 #[must_use]
 pub fn u64() -> u64 {

@@ -36,7 +36,6 @@ use crate::error::{DiskError, IdentityError};
 use crate::offline;
 use crate::store::StoreConfig;
 
-pub(crate) use admission::request_id;
 pub use labels::LabelChange;
 
 /// How often disks are told the time, which tickets are judged by.

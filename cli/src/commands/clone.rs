@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use ashlar_platform::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use clap::Args;
 use pb::create_volume_request::Source;
 use serde::Serialize;
 
 use super::Context;
-use crate::client::request_id;
 use crate::error::{CliError, Result};
 use crate::{output, progress};
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ashlar_platform::level;
+use ashlar_platform::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use clap::Subcommand;
 use serde::Serialize;
@@ -11,7 +12,7 @@ use serde::Serialize;
 use super::Context;
 use super::publication::user;
 use super::ticket::{self, PolicyName};
-use crate::client::{Metadata, request_id};
+use crate::client::Metadata;
 use crate::error::{CliError, Result};
 use crate::output::{self, Column, cell};
 use crate::size;

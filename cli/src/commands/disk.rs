@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use ashlar_platform::random::request_id;
 use ashlar_proto::rpc::{daemon as daemon_pb, metadata as pb};
 use clap::Subcommand;
 use comfy_table::Cell;
@@ -12,7 +13,7 @@ use serde::Serialize;
 use super::Context;
 use super::service::{self, EmptyArgs, Named};
 use crate::args::{LabelChange, parse_label, parse_label_change, split_labels};
-use crate::client::{disk_state, find_disk, find_living_disk, request_id};
+use crate::client::{disk_state, find_disk, find_living_disk};
 use crate::error::{CliError, Result};
 use crate::output::{self, Column, cell, health};
 use crate::size;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use ashlar_platform::random::request_id;
 use ashlar_proto::limits::Limits;
 use ashlar_proto::placement::Placement;
 use ashlar_proto::rpc::metadata as pb;
@@ -11,7 +12,6 @@ use serde::Serialize;
 use super::Context;
 use super::volume::VolumeView;
 use crate::args::{LabelChange, parse_label_change, split_labels};
-use crate::client::request_id;
 use crate::error::{CliError, Result};
 use crate::{output, size};
 

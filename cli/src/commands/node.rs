@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use ashlar_platform::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use clap::Subcommand;
 use serde::Serialize;
 
 use super::Context;
 use super::service::{self, EmptyArgs, Named};
-use crate::client::request_id;
 use crate::error::Result;
 use crate::output::{self, Column, cell, health};
 

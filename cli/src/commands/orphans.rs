@@ -12,6 +12,7 @@
 use std::collections::BTreeSet;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use ashlar_platform::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use clap::Args;
 use serde::Serialize;
@@ -19,7 +20,6 @@ use serde_json::Value;
 
 use super::publication::user;
 use super::{Context, manifest};
-use crate::client::request_id;
 use crate::error::{CliError, Kind, Result};
 use crate::kubectl;
 use crate::output::{self, Column, cell};

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use ashlar_platform::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use clap::{Args, Subcommand, ValueEnum};
 use serde::Serialize;
 
 use super::Context;
 use crate::args::parse_label;
-use crate::client::request_id;
 use crate::error::{CliError, Result};
 use crate::output::{self, Column, cell};
 use crate::size;

@@ -4,6 +4,7 @@
 
 use std::fmt::Write as _;
 
+use ashlar_platform::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::rpc::metadata::metadata_client::MetadataClient;
 use serde::Serialize;
@@ -13,7 +14,6 @@ use tonic::{Response, Status};
 use super::Context;
 use super::replica::replica_disk;
 use super::volume::state_name;
-use crate::client::request_id;
 use crate::error::{CliError, Result};
 use crate::output::{self, id_text};
 use crate::size;

@@ -1,13 +1,13 @@
 //! `ashlar volume publish` and `unpublish`: the right of a node to attach a volume, given and taken back; and `ashlar volume detach`: the same
 //! of a client that is gone, whatever its right was.
 
+use ashlar_platform::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use clap::Args;
 use serde::Serialize;
 
 use super::Context;
 use super::volume::{VolumeView, mode_name};
-use crate::client::request_id;
 use crate::error::{CliError, Result};
 use crate::output;
 

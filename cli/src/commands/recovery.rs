@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use ashlar_platform::random::request_id;
 use ashlar_proto::descriptor::VolumeDescriptor;
 use ashlar_proto::ids::{ClusterId, DiskId, Epoch, Incarnation, PoolId, SnapshotNumber, VolumeId};
 use ashlar_proto::replica_list;
@@ -24,7 +25,7 @@ use serde::Serialize;
 
 use super::metadata::read_state;
 use super::{Context, confirm_that};
-use crate::client::{Metadata, request_id};
+use crate::client::Metadata;
 use crate::error::{CliError, Context as _, Result};
 use crate::output::{Column, cell, health};
 use crate::size;

@@ -1,5 +1,6 @@
 //! `ashlar replica`: where the copies are, in which state, and moving them.
 
+use ashlar_platform::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use clap::Subcommand;
 use serde::Serialize;
@@ -7,7 +8,7 @@ use serde::Serialize;
 use super::Context;
 use super::promotion::{self, promoted_unix_ms};
 use super::volume::state_name;
-use crate::client::{find_disk, find_living_disk, request_id};
+use crate::client::{find_disk, find_living_disk};
 use crate::error::{CliError, Result};
 use crate::output::{self, Column, cell, health};
 use crate::progress::{ReplicaInfos, WaitArgs, done, replica_infos, share, wait_in_sync};

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use ashlar_cli::backup::storage;
+use ashlar_platform::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
@@ -11,7 +12,6 @@ use serde::Serialize;
 
 use super::Context;
 use crate::args::parse_label;
-use crate::client::request_id;
 use crate::error::{CliError, Context as _, Result};
 use crate::output::{self, Column, cell, health};
 

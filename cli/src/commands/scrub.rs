@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use ashlar_platform::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
 use super::Context;
-use crate::client::{Metadata, request_id};
+use crate::client::Metadata;
 use crate::error::{CliError, Kind, Result};
 use crate::output::{self, Column, cell, health};
 use crate::progress::{STEPS, bar};

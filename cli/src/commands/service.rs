@@ -2,11 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use ashlar_platform::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use serde::Serialize;
 
 use super::Context;
-use crate::client::{Metadata, request_id};
+use crate::client::Metadata;
 use crate::error::{CliError, Result};
 use crate::output;
 use crate::progress::bar;

@@ -1,11 +1,11 @@
 //! `ashlar cluster tickets`, `set-tickets` and `rotate-ticket-key`: who may use volumes over data connections.
 
+use ashlar_platform::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use clap::ValueEnum;
 use serde::Serialize;
 
 use super::Context;
-use crate::client::request_id;
 use crate::error::Result;
 use crate::output::{self, Column, cell};
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use ashlar_platform::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use clap::{Args, Subcommand};
 use serde::Serialize;
@@ -14,7 +15,6 @@ use super::revert::is_restoring;
 use super::snapshot::{self, SnapshotView};
 use super::{Context, manifest, modify, orphans, promotion, publication, sharing, space, usage};
 use crate::args::parse_label;
-use crate::client::request_id;
 use crate::error::{CliError, Result};
 use crate::output::{self, Column, cell, health};
 use crate::progress::{WaitArgs, wait_in_sync};

@@ -4,6 +4,7 @@
 //! if it is what was asked for, or can be made so ([`Attributes`]). The volume's labels say what it was made with. Who is refused for good
 //! has no volume: external-provisioner deletes nothing then.
 
+use ashlar_platform::random::request_id;
 use ashlar_platform::telemetry;
 use ashlar_proto::placement::Placement;
 use ashlar_proto::rpc::metadata as pb;
@@ -13,7 +14,7 @@ use super::source::Source;
 use super::{ControllerService, csi_volume};
 use crate::attributes::Attributes;
 use crate::errors::{Error, Result};
-use crate::metadata::{Metadata, request_id};
+use crate::metadata::Metadata;
 use crate::parameters::{NAME_LABEL, Parameters};
 use crate::validate::{Access, Capability, Range};
 use crate::{rpc, shares, topology, validate, volume_id};

@@ -1,10 +1,10 @@
 //! ControllerExpandVolume.
 
+use ashlar_platform::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 
 use super::ControllerService;
 use crate::errors::{Error, Result};
-use crate::metadata::request_id;
 use crate::parameters::share_server;
 use crate::validate::Range;
 use crate::{rpc, validate, volume_id};

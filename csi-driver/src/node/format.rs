@@ -9,11 +9,11 @@
 
 use std::path::Path;
 
+use ashlar_platform::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 
 use super::{Device, NodeService, Staging};
 use crate::errors::{Error, Result};
-use crate::metadata::request_id;
 use crate::metrics::step;
 use crate::mounter::filesystem::{self, Found};
 use crate::parameters::FsType;

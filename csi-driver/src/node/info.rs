@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use ashlar_platform::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use tonic::Code;
 
 use super::NodeService;
 use crate::errors::Result;
-use crate::metadata::request_id;
 use crate::rpc;
 use crate::topology::{self, ZONE_KEY};
 

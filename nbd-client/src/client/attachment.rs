@@ -163,7 +163,7 @@ impl Volume {
                     })
                     .collect();
                 let request = pb::ChangeReplicasRequest {
-                    request_id: random::bytes::<16>().to_vec(),
+                    request_id: random::request_id(),
                     volume_id: self.id.to_vec(),
                     client_id: self.client.to_vec(),
                     epoch: epoch.0,
@@ -219,7 +219,7 @@ impl Volume {
         }
         loop {
             let request = pb::CloseVolumeRequest {
-                request_id: random::bytes::<16>().to_vec(),
+                request_id: random::request_id(),
                 volume_id: self.id.to_vec(),
                 client_id: self.client.to_vec(),
                 epoch: epoch.0,
@@ -286,7 +286,7 @@ impl Volume {
 
     pub(super) fn open_request(&self, mode: pb::AttachMode) -> pb::OpenVolumeRequest {
         pb::OpenVolumeRequest {
-            request_id: random::bytes::<16>().to_vec(),
+            request_id: random::request_id(),
             volume_id: self.id.to_vec(),
             client_id: self.client.to_vec(),
             node_id: self.node.to_vec(),

@@ -66,7 +66,7 @@ impl Volume {
     /// Takes a sharer off the list.
     pub(super) async fn put_out(&self, epoch: Epoch, sharer: ClientId) {
         let request = pb::CloseVolumeRequest {
-            request_id: random::bytes::<16>().to_vec(),
+            request_id: random::request_id(),
             volume_id: self.id.to_vec(),
             client_id: self.client.to_vec(),
             epoch: epoch.0,

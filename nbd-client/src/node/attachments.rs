@@ -375,7 +375,7 @@ impl Attachments {
     /// Says that this node is there. What storage daemons and others told of it stays.
     async fn register(&self) -> Result<NodeId, NodeError> {
         let request = pb::RegisterNodeRequest {
-            request_id: ashlar_platform::random::bytes::<16>().to_vec(),
+            request_id: ashlar_platform::random::request_id(),
             node_id: Vec::new(),
             name: self.shared.node_name.clone(),
             labels: Default::default(),

@@ -138,7 +138,7 @@ impl Attachments {
         let steps = [holds.then(Vec::new), shares.then(|| client.clone())];
         for sharer_id in steps.into_iter().flatten() {
             let request = pb::CloseVolumeRequest {
-                request_id: random::bytes::<16>().to_vec(),
+                request_id: random::request_id(),
                 volume_id: record.volume_id.to_vec(),
                 client_id: client.clone(),
                 epoch: found.epoch,

@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use ashlar_platform::random::request_id;
 use ashlar_proto::disk_secret::DiskSecret;
 use ashlar_proto::ids::{ClusterId, DiskId, NodeId};
 use ashlar_proto::rpc::metadata::{Disk, GetClusterRequest, RegisterDiskRequest};
@@ -70,11 +71,6 @@ impl Leave {
 /// Whether another node has a disk that the cluster knows.
 fn is_elsewhere(known: &Disk, node: NodeId) -> bool {
     !known.node_id.is_empty() && known.node_id != node.to_vec()
-}
-
-/// Names a request to the metadata cluster.
-pub(crate) fn request_id() -> Vec<u8> {
-    ashlar_platform::random::bytes::<16>().to_vec()
 }
 
 impl Daemon {

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ashlar_platform::level;
+use ashlar_platform::random::request_id;
 use ashlar_proto::ids::{CHUNK_SIZE, DiskId, Epoch, PAGE_SIZE, SnapshotNumber, VolumeId};
 use ashlar_proto::layers::LayerList;
 use ashlar_proto::rpc::metadata::{
@@ -30,7 +31,7 @@ use tonic::{Code, Status};
 use super::care::Care;
 use super::last_answer::LastAnswer;
 use super::rebuild_traces::Rebuilds;
-use crate::daemon::{Daemon, DiskReport, request_id};
+use crate::daemon::{Daemon, DiskReport};
 use crate::engine::{AdminReply, AdminRequest, PullPace, TicketPolicy, Trust};
 
 /// Between heartbeats, until the cluster says otherwise.

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use ashlar_cli::backup::nbd::NbdClient;
 use ashlar_cli::backup::{Manifest, Repository, reader};
+use ashlar_platform::random::request_id;
 use ashlar_proto::ids::{ClientId, SnapshotId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
 use clap::Args;
@@ -24,7 +25,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::{Bar, RepositoryArgs, failed};
 use crate::args::parse_label;
-use crate::client::{Metadata, request_id};
+use crate::client::Metadata;
 use crate::commands::Context;
 use crate::commands::revert::{NO_IO_URING, is_restoring};
 use crate::error::{CliError, Context as _, Result};

@@ -10,11 +10,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ashlar_cli::backup::Repository;
+use ashlar_platform::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use uuid::Uuid;
 
 use super::failed;
-use crate::client::{Metadata, request_id};
+use crate::client::Metadata;
 use crate::error::{CliError, Kind, Result};
 
 /// Label of a snapshot that was taken for a backup; the value is the repository's id.
