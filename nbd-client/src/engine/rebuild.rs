@@ -479,14 +479,13 @@ impl Session {
         }
     }
 
-    /// A scrub found that members lack what others have. Whoever pulls from one of them, or was last told to, begins anew with another.
+    /// A scrub found that members lack what others have. Whoever pulls from one of them, or was last told to, begins anew with another. No promotion is
+    /// asked for at that time, which could not be taken back: a scrub waits for the answer.
     pub(super) fn sources_lack(&mut self, g: usize, lacking: PeerSet) {
         for member in &mut self.groups[g].members {
             let (phase, moved) = (member.target.phase, member.target.moved);
-            // Metadata cannot be asked to take a promotion back: then the scrub finds the target, too.
-            let is_under_way = phase >= TargetPhase::Draining && phase < TargetPhase::Promoting;
             if let Some((source, _)) = member.target.source
-                && is_under_way
+                && phase >= TargetPhase::Draining
                 && lacking.contains(source)
             {
                 member.target = Target {

@@ -17,6 +17,7 @@
 //! - A difference counts only if it was seen twice, the second time under one layer list.
 //! - From when a block is read to be put back until that is done, no tombstone above the watermark that it was decided under is
 //!   forgotten: an older block cannot come back over a trim. If a restore's answer is lost, that stays so for the session.
+//! - Nothing is found while a promotion is asked for: its target is either looked at, too, or begins anew (`sources_lack`).
 //! - One chunk's listings are in memory at a time.
 //!
 //! Longer than 600 lines: the stages and the answers to them share one state that nothing else may touch.
@@ -265,7 +266,9 @@ impl Session {
         }
         let group = &self.groups[g];
         let usable = group.in_sync.iter().all(|p| self.usable(p));
-        if !usable || group.recovering || group.reconcile.is_some() {
+        let is_changing =
+            group.recovering || group.reconcile.is_some() || self.is_promoting(group.in_sync);
+        if !usable || is_changing {
             run.next_at = self.now.after(PAUSE);
             return false;
         }

@@ -161,6 +161,23 @@ fn a_rebuild_that_begins_anew_waits_while_the_other_source_is_busy() {
     assert!(w.disks[2].live.contains_key(&places[0]));
 }
 
+#[test]
+fn what_is_put_back_is_not_missing_in_a_replica_whose_promotion_is_asked_for() {
+    let (mut w, c, _) = pulled_where_it_was_lost();
+    w.metadata_up = false;
+    w.run_until("the question", |w| {
+        let mut waiting = w.waiting_metadata.iter();
+        waiting.any(|(_, asked)| matches!(asked, MetadataRequest::ChangeReplicas { .. }))
+    });
+    begin(&mut w, c);
+    w.run_for(Duration::from_secs(3));
+    w.metadata_up = true;
+    w.metadata_back();
+    w.run_until("the end of both", |w| w.view.scrub == 0 && w.all_in_sync());
+    assert_eq!(w.contents(0), w.contents(1));
+    assert_eq!(w.contents(2), w.contents(1));
+}
+
 /// The disk that it is read from takes its time.
 #[test]
 fn a_block_that_is_trimmed_while_it_is_read_is_not_put_back() {
