@@ -4,8 +4,9 @@
 //! leader that lacks what was committed, and the cluster would lose it. So one with a new log asks the others first:
 //!
 //! - One that joins takes part if the leader does not know its number.
-//! - One of the first members takes part if most of them have no data either and nobody knows a cluster, or if the leader has never heard
-//!   it and there is no pool: the first pool is only made once every member has been there ([`Member::check_all_were_there`]).
+//! - One of the first members takes part if all of them answer, most have no data either and none knows a cluster: one that is away may be the only
+//!   one that does. Only those that are told to recover a cluster go on without it. Or if the leader has never heard it and there is no pool: the
+//!   first pool is only made once every member has been there ([`Member::check_all_were_there`]).
 //! - One that was told of no others does not start: most likely its directory is not mounted.
 //!
 //! One that comes back with an older copy of its directory has forgotten as much, and nothing in there says so. But the leader knows what
@@ -19,7 +20,6 @@
 //! - That it takes part is written into the log itself, and so is lost with it: who began once and never decided anything may begin again.
 //! - That its copy is too old is written there, too: there may be no leader any more when it is started the next time.
 
-use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
 use std::time::Duration;
@@ -188,7 +188,7 @@ async fn until_known(member: &Member, options: &Options) -> bool {
     loop {
         let lost = match options.bootstrap.is_empty() {
             true => has_joined(member, &options.join).await,
-            false => has_begun(member, &options.bootstrap).await,
+            false => has_begun(member, options).await,
         };
         match lost {
             Ok(lost) => return lost,
@@ -213,18 +213,27 @@ async fn has_joined(member: &Member, peers: &[String]) -> Result<bool, Status> {
 }
 
 /// Whether the cluster that this member is to begin with others is in use already.
-async fn has_begun(member: &Member, first: &BTreeMap<MemberId, String>) -> Result<bool, Status> {
+async fn has_begun(member: &Member, options: &Options) -> Result<bool, Status> {
+    let first = &options.bootstrap;
     let others = first.iter().filter(|(id, _)| **id != member.id);
     let others: Vec<&str> = others.map(|(_, address)| address.as_str()).collect();
-    let (mut new, mut known) = (1, false);
+    let (mut new, mut known, mut away) = (1, false, None);
     for address in &others {
-        if let Ok(said) = look(member, address).await {
-            new += usize::from(said.is_new);
-            known |= has_identity(&said);
+        match look(member, address).await {
+            Ok(said) => {
+                new += usize::from(said.is_new);
+                known |= has_identity(&said);
+            }
+            Err(_) => away = Some(address),
         }
     }
     if 2 * new > first.len() && !known {
-        return Ok(false);
+        return match away.filter(|_| !options.to_recover) {
+            None => Ok(false),
+            Some(address) => Err(Status::unavailable(format!(
+                "the member at {address} does not answer, and may have a cluster: a new one begins when all members of --bootstrap run"
+            ))),
+        };
     }
     let cluster = confirmed(member, &others).await?;
     if !has_identity(&cluster) {

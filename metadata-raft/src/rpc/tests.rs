@@ -102,7 +102,17 @@ impl Cluster {
             cluster.start_member(i).await;
         }
         cluster.leader().await;
+        eventually("all take part", || async {
+            let mut members = cluster.members.keys();
+            members.all(|i| cluster.is_known_to(*i)).then_some(())
+        })
+        .await;
         cluster
+    }
+
+    /// Whether a member knows the cluster's name.
+    fn is_known_to(&self, i: u64) -> bool {
+        !self.members[&i].member.shared.state().cluster().is_nil()
     }
 
     fn options(&mut self, i: u64) -> Options {

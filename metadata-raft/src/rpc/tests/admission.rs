@@ -19,10 +19,6 @@ async fn refusal(cluster: &Cluster, i: u64) -> String {
     refused.expect("it takes part").to_string()
 }
 
-fn knows_the_cluster(cluster: &Cluster, i: u64) -> bool {
-    !cluster.members[&i].member.shared.state().cluster().is_nil()
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_first_member_that_lost_its_data_does_not_vote() {
     let mut cluster = Cluster::start(3).await;
@@ -40,11 +36,25 @@ async fn a_first_member_that_lost_its_data_does_not_vote() {
     cluster.start_member(3).await;
     let why = refusal(&cluster, 2).await;
     assert!(why.contains("remove-member 2"), "{why}");
-    assert!(!knows_the_cluster(&cluster, 2));
+    assert!(!cluster.is_known_to(2));
     eventually("the others go on", || async {
         get(&mut cluster.client(3), "v").await.ok()
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn most_members_that_lost_their_data_begin_no_cluster_while_the_last_is_away() {
+    let mut cluster = Cluster::start(3).await;
+    for i in 1..=3 {
+        cluster.kill(i).await;
+    }
+    let _first = start_empty(&mut cluster, 1).await;
+    let _second = start_empty(&mut cluster, 2).await;
+    // It would say that there is no such volume, and whoever was to delete one would take it for gone.
+    let refused = get(&mut cluster.client(1), "v").await.unwrap_err();
+    assert_eq!(refused.code(), Code::Unavailable);
+    assert!(!cluster.is_known_to(1) && !cluster.is_known_to(2));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -59,14 +69,14 @@ async fn a_member_that_had_joined_and_lost_its_data_does_not_join_again() {
     cluster.kill(4).await;
     cluster.start_member(4).await;
     eventually("it is back", || async {
-        knows_the_cluster(&cluster, 4).then_some(())
+        cluster.is_known_to(4).then_some(())
     })
     .await;
     cluster.kill(4).await;
     let _directory = start_empty(&mut cluster, 4).await;
     let why = refusal(&cluster, 4).await;
     assert!(why.contains("remove-member 4"), "{why}");
-    assert!(!knows_the_cluster(&cluster, 4));
+    assert!(!cluster.is_known_to(4));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -93,7 +103,7 @@ async fn the_first_pool_waits_for_the_last_member_which_may_come_late() {
     })
     .await;
     eventually("it takes part", || async {
-        knows_the_cluster(&cluster, 3).then_some(())
+        cluster.is_known_to(3).then_some(())
     })
     .await;
 }
@@ -170,7 +180,7 @@ async fn a_member_without_data_has_to_know_where_it_belongs() {
     let running = Running::start(alone).await.unwrap();
     cluster.members.insert(i, running);
     eventually("it is back", || async {
-        knows_the_cluster(&cluster, i).then_some(())
+        cluster.is_known_to(i).then_some(())
     })
     .await;
 }
