@@ -376,14 +376,17 @@ fn a_file_system_that_takes_no_more_writes_is_mended_for_the_next_pod(world: &mu
     ));
 }
 
+/// The end of a script: starts a container that has all that is mounted now, and hears of no unmount.
+pub(crate) const KEEP_MOUNTS: &str = "setsid unshare --mount --propagation private sleep 1000 >/dev/null 2>&1 </dev/null &\necho $! >/share/kept.pid\n\
+    for i in $(seq 200); do grep -q sleep /proc/$(cat /share/kept.pid)/comm && exit 0; sleep 0.05; done; exit 1";
+/// Ends it.
+pub(crate) const LET_MOUNTS_GO: &str = "kill $(cat /share/kept.pid); while kill -0 $(cat /share/kept.pid) 2>/dev/null; do sleep 0.02; done";
+
 fn a_container_that_keeps_an_old_mount_does_not_keep_the_next_pod_away(world: &mut World) {
     let node = &mut world.nodes[0];
     let volume = node.ok("csi create kept $((128<<20))");
-    // It began while the volume was mounted, and hears of no unmount.
     node.ok(&format!(
-        "t=$(csi up {volume} --node node-1)\necho kept >$t/f\n\
-         setsid unshare --mount --propagation private sleep 1000 >/dev/null 2>&1 </dev/null &\necho $! >/share/kept.pid\n\
-         for i in $(seq 200); do grep -q sleep /proc/$(cat /share/kept.pid)/comm && exit 0; sleep 0.05; done; exit 1"
+        "t=$(csi up {volume} --node node-1)\necho kept >$t/f\n{KEEP_MOUNTS}"
     ));
     let text = node.refused(
         Code::FailedPrecondition,
@@ -392,7 +395,7 @@ fn a_container_that_keeps_an_old_mount_does_not_keep_the_next_pod_away(world: &m
     assert!(text.contains("is in use"), "{text}");
     node.ok(&format!(
         "t=$(csi up {volume} --node node-1 --pod b)\ntest $(cat $t/f) = kept\n\
-         kill $(cat /share/kept.pid); while kill -0 $(cat /share/kept.pid) 2>/dev/null; do sleep 0.02; done\n\
+         {LET_MOUNTS_GO}\n\
          csi down {volume} --node node-1 --pod b"
     ));
 }

@@ -11,6 +11,8 @@ use std::process::Stdio;
 use std::time::Duration;
 use tonic::Code;
 
+use crate::e2e_csi_node::{KEEP_MOUNTS, LET_MOUNTS_GO};
+
 /// The node goes before the cluster, and that before the network.
 struct World {
     node: CsiNode,
@@ -90,6 +92,7 @@ fn volumes_are_encrypted() {
     a_wrong_key_or_use_is_refused_and_changes_nothing(&mut world);
     freed_space_is_told_only_where_the_class_says_so(&mut world);
     what_a_crash_left_is_taken_away_or_used(&mut world);
+    a_container_that_keeps_the_mapper_of_a_lost_volume_is_in_nobodys_way(&mut world);
     keys_rotate_under_fio_and_the_old_ones_open_nothing_afterwards(&mut world);
 }
 
@@ -244,6 +247,26 @@ fn what_a_crash_left_is_taken_away_or_used(world: &mut World) {
     ));
     node.ok(&format!(
         "csi down {volume} --node node-1; test -z \"$(ls /sys/block | grep dm-)\""
+    ));
+}
+
+fn a_container_that_keeps_the_mapper_of_a_lost_volume_is_in_nobodys_way(world: &mut World) {
+    let node = &mut world.node;
+    let volume = node.ok(&format!("csi create lost $((128<<20)) {ENCRYPTED}"));
+    let up = format!("csi up {volume} --node node-1 {A}");
+    node.ok(&format!("t=$({up})\necho kept >$t/f; sync\n{KEEP_MOUNTS}"));
+    // As when Kubernetes takes the node for dead.
+    node.ok(&format!(
+        "csi detach {volume} --node node-1\n\
+         for i in $(seq 600); do /share/nbd-client list | grep -q ' fenced ' && exit 0; sleep 0.05; done; exit 1"
+    ));
+    let mappers = "$(ls /sys/block | grep -c dm-)";
+    // With an unstaging in between, and without.
+    node.ok(&format!(
+        "csi unpublish {volume} --node node-1\nt=$({up}); test $(cat $t/f) = kept; test {mappers} = 2\necho more >$t/f\n\
+         csi down {volume} --node node-1; test {mappers} = 1\n\
+         t=$({up}); {LET_MOUNTS_GO}\ntest $(cat $t/f) = more\ncsi down {volume} --node node-1\n\
+         for i in $(seq 200); do test {mappers} = 0 && exit 0; sleep 0.05; done; exit 1"
     ));
 }
 

@@ -167,10 +167,13 @@ pub async fn close(name: &str) -> Result<()> {
     }
 }
 
-/// Has the kernel take a mapper away as soon as nobody has it open, and the volume's key with it. The caller has it open.
+/// Has the kernel take a mapper away as soon as nobody has it open, and the volume's key with it; there need not be one.
 pub async fn close_after_use(name: &str) -> Result<()> {
-    must(&["close", "--deferred", name], None).await?;
-    Ok(())
+    let finished = call(&["close", "--deferred", name], None).await?;
+    match finished.code {
+        Some(0 | GONE) => Ok(()),
+        _ => Err(finished.failure(PROGRAM).into()),
+    }
 }
 
 /// Adds a key slot; `old` opens the volume.

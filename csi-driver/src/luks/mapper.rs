@@ -4,7 +4,8 @@
 //! from before, and worthless.
 //!
 //! Whoever attaches a volume for pods gives its mapper the volume's name. The server of a share adds that of the device: when one was killed the
-//! kernel's NFS server may go on to use what it had, mapper and device, where nobody can take them away. So the next one has others.
+//! kernel's NFS server may go on to use what it had, mapper and device, where nobody can take them away. So the next one has others. Likewise a
+//! container may keep the mapper of a volume that this node had lost: the next one for pods has another name while that is there.
 
 use std::path::{Path, PathBuf};
 
@@ -37,9 +38,30 @@ impl Mapper {
     }
 }
 
-/// Name of a volume's mapper.
-pub fn name(volume: VolumeId) -> String {
+/// What follows the volume's name in that of a mapper for pods, where an old one still has that.
+const NEXT: &str = "-next-";
+
+/// With what the names of a volume's mappers begin.
+fn name(volume: VolumeId) -> String {
     format!("ashlar-{volume}")
+}
+
+/// Name of a new mapper for pods over a device.
+pub fn name_for_pods(volume: VolumeId, device: &Path) -> Result<String> {
+    let (name, device) = (name(volume), device.file_name().unwrap_or_default());
+    Ok(match find(&name)? {
+        None => name,
+        Some(_) => format!("{name}{NEXT}{}", device.display()),
+    })
+}
+
+/// The mappers that were made of a volume for pods.
+pub fn for_pods(volume: VolumeId) -> Result<Vec<Mapper>> {
+    let common = name(volume);
+    find_in(Path::new(BLOCK_DEVICES), |n| {
+        let rest = n.strip_prefix(&common);
+        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(NEXT))
+    })
 }
 
 /// Name of the mapper that the server of a volume's share makes over a device.

@@ -7,7 +7,8 @@
 //!   file system are one format, begun again from the start after a crash. A raw block volume is `FORMATTED` before pods see it.
 //! - Of nodes that share a raw block volume one makes the header ([`may_encrypt`]): over a second one the data of the first would be lost. None
 //!   of them changes its keys when it stages the volume; `rotate-key` does.
-//! - A mapper is used only if it lies over the device that the volume has now; another one is taken away, and if it is in use, that is said.
+//! - A mapper is used only if it lies over the device that the volume has now; another one goes with its last user, who can do nothing
+//!   with it, and is in nobody's way until then.
 //! - The kernel takes the mapper of a share's server away with its last user: a server that is killed leaves no key behind, but in the moment before
 //!   the kernel is told. That user may be nfsd, which outlives the server; so the next one has a mapper of its own (`luks::mapper`).
 
@@ -98,23 +99,24 @@ impl NodeService {
         volume: &mut pb::Volume,
         device: Device,
     ) -> Result<Device> {
-        let name = match staging.serves {
-            true => mapper::name_for_server(staging.id, &device.path),
-            false => mapper::name(staging.id),
-        };
         let state = volume
             .format
             .as_ref()
             .map_or(pb::FormatState::Unspecified, pb::VolumeFormat::state);
-        if let Some(there) = mapper::find(&name)? {
-            let is_usable = there.is_over(device.number) && state != pb::FormatState::Formatting;
-            // That of a server may be on its way out.
-            if is_usable && !staging.serves {
+        let name = if staging.serves {
+            // One of this name may be on its way out.
+            let name = mapper::name_for_server(staging.id, &device.path);
+            take_away(staging.id, &name).await?;
+            name
+        } else {
+            let mut there = mapper::for_pods(staging.id)?.into_iter();
+            let there = there.find(|m| m.is_over(device.number));
+            if let Some(there) = there.filter(|_| state != pb::FormatState::Formatting) {
                 return grown(device, there).await;
             }
-            tracing::warn!(volume = %staging.id, mapper = name, "a mapper is left from before; it is taken away");
-            take_away(staging.id, &name).await?;
-        }
+            self.close(staging.id).await?;
+            mapper::name_for_pods(staging.id, &device.path)?
+        };
         let found = step("probe", filesystem::probe(&device.path)).await?;
         let has_data = device.attachment.has_data;
         let plan = plan(&found, has_data, state, staging.read_only).map_err(|why| {
@@ -199,9 +201,19 @@ impl NodeService {
         })
     }
 
-    /// Takes the decrypted device that pods have of a volume away, if there is one.
+    /// Takes the decrypted devices that pods have of a volume away. Those over a device that is the volume's no more go with their last users.
     pub(super) async fn close(&self, id: VolumeId) -> Result<()> {
-        take_away(id, &mapper::name(id)).await
+        for there in mapper::for_pods(id)? {
+            let current = self.device(id).await?.and_then(|device| device.mapper);
+            if current.as_ref() == Some(&there.name) {
+                take_away(id, &there.name).await?;
+                continue;
+            }
+            require_unmounted(id, &there).await?;
+            tracing::warn!(volume = %id, mapper = there.name, "a mapper is left from before; it goes with its last user");
+            luks::close_after_use(&there.name).await?;
+        }
+        Ok(())
     }
 }
 
@@ -210,13 +222,18 @@ pub(super) async fn take_away(id: VolumeId, name: &str) -> Result<()> {
     let Some(there) = mapper::find(name)? else {
         return Ok(());
     };
-    if let Some(user) = mounted_at(there.path, None).await? {
-        return Err(Error::Precondition(format!(
+    require_unmounted(id, &there).await?;
+    luks::close(name).await
+}
+
+async fn require_unmounted(id: VolumeId, mapper: &mapper::Mapper) -> Result<()> {
+    match mounted_at(mapper.path.clone(), None).await? {
+        None => Ok(()),
+        Some(user) => Err(Error::Precondition(format!(
             "volume {id} is still mounted at {}; unpublish it there first",
             user.display()
-        )));
+        ))),
     }
-    luks::close(name).await
 }
 
 /// Opens a mapper, and has the kernel take it away with its last user. Until a file system is mounted that is who has the answer.
