@@ -368,6 +368,13 @@ if [ -s "$ASHLAR_SKIPPED_LOG" ]; then
         failed=1
     fi
 fi
+# Last, as only the end of a long run may be kept.
+if [ -e "$logs/.failed" ]; then
+    echo
+    echo "why:"
+    # shellcheck disable=SC2046 # a list of files
+    grep -h -A 3 -E "^thread '.* panicked at|^FAILED: |^error" $(sed -n "s|^\([^ ]*\) *FAILED .*|$logs/\1.log|p" "$summary") | cut -c 1-300 | head -n 16
+fi
 echo
 echo "$(count passed) passed, $(count failed) failed"
 if [ "$failed" -ne 0 ] || [ -e "$logs/.failed" ]; then
