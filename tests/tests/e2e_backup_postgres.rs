@@ -85,10 +85,7 @@ fn a_database_is_restored_from_an_incremental_backup_that_was_made_while_it_work
         MINUTE * 4,
     );
     // It goes on to the end; what is reported as committed is written outside of the volumes.
-    node.start(&script(&[
-        "as PG/pgbench -h /run/postgresql -c 2 -j 1 -T 600 bench >/dev/null 2>&1 &\n",
-        COMMITS,
-    ]));
+    node.start(&script(&[COMMITS]));
     let share = cluster.scratch("node1");
     let reach = |n: u64| wait_until("commits", MINUTE, || (committed(&share) >= n).then_some(()));
     reach(10);

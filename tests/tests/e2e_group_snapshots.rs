@@ -123,10 +123,7 @@ fn a_database_on_two_volumes_recovers_from_clones_of_a_group_snapshot() {
         ]),
         MINUTE * 4,
     );
-    node.start(&script(&[
-        "as PG/pgbench -h /run/postgresql -c 4 -j 1 -T 600 --max-tries=1 bench >/dev/null 2>&1 &\n",
-        COMMITS,
-    ]));
+    node.start(&script(&[COMMITS]));
     let share = cluster.scratch("node1");
     let committed = || committed(&share);
     wait_until("some commits", MINUTE, || (committed() >= 20).then_some(()));

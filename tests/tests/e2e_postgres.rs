@@ -66,12 +66,8 @@ fn pgbench_survives_a_daemon_and_the_database_survives_its_node() {
     );
     cluster.wait_redundant("pg", MINUTE);
 
-    // Commits whose success was reported are written to the host's share, outside of the volume. pgbench goes on beside them, without
-    // forgetting its history first: each of its transactions must be there as a whole, or not at all.
-    node.start(&script(&[
-        "as PG/pgbench -h /run/postgresql -n -c 2 -j 1 -T 600 bench >/dev/null 2>&1 &\n",
-        COMMITS,
-    ]));
+    // Commits whose success was reported are written to the host's share, outside of the volume.
+    node.start(&script(&[COMMITS]));
     let share = cluster.scratch("node1");
     wait_until("some commits", MINUTE * 2, || {
         (committed(&share) >= 30).then_some(())

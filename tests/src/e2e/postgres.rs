@@ -24,9 +24,11 @@ pub const MOUNT_TWO: &str =
 pub const START: &str = "as PG/pg_ctl -D /pg/data -w -t 60 -l /pg/log -o '-c unix_socket_directories=/run/postgresql \
     -c listen_addresses= -c shared_buffers=64MB' start\n";
 
-/// Adds to the ledger for ever.
-pub const COMMITS: &str = "n=0; while true; do n=$((n+1)); as PG/psql -h /run/postgresql -qc \"insert into ledger values ($n)\" bench \
-    && echo $n > /share/committed.tmp && mv /share/committed.tmp /share/committed; done\n";
+/// Adds to the ledger, up to ten rows a second, with pgbench beside it. pgbench keeps its history: each of its transactions must be there as a whole, or
+/// not at all. One psql does it all: to start a program takes seconds in a busy node.
+pub const COMMITS: &str = "as PG/pgbench -h /run/postgresql -n -c 4 -j 1 -R 40 -T 600 bench >/dev/null 2>&1 &\n\
+    seq 100000 | sed 's/.*/insert into ledger values (&);\\n\\\\echo &\\ndo $$ begin perform pg_sleep(0.1); end $$;/' \
+    | as PG/psql -h /run/postgresql -q -v ON_ERROR_STOP=1 bench >>/share/committed\n";
 
 /// Prints what [`check`] reads.
 pub const CHECK: &str = "echo highest $(as PG/psql -h /run/postgresql -Atc 'select count(*), max(n) from ledger' bench)\n\
@@ -74,7 +76,10 @@ pub fn fill(scale: u32) -> String {
 /// What a node with this share has reported as committed.
 pub fn committed(share: &Path) -> u64 {
     let text = std::fs::read_to_string(share.join("committed")).unwrap_or_default();
-    text.trim().parse().unwrap_or(0)
+    // Its last line may be under way.
+    let (whole, _) = text.rsplit_once('\n').unwrap_or_default();
+    let last = whole.lines().next_back();
+    last.map_or(0, |line| line.parse().expect("a number"))
 }
 
 /// The highest number in the ledger, from the output of [`CHECK`].
