@@ -195,9 +195,19 @@ impl Cluster {
         client.create_pool(pool).await.unwrap();
     }
 
+    /// How many vote, when no change of that is under way: until its end the former majority is needed, too.
     async fn voters(&self) -> usize {
-        let members = self.members[&self.leader().await].member.cluster().members;
-        members.iter().filter(|m| m.voter).count()
+        use openraft::async_runtime::WatchReceiver as _;
+        eventually("no change of members", || async {
+            let metrics = self.members[&self.leader().await].member.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            let stored = &metrics.membership_config;
+            match &stored.membership().get_joint_config()[..] {
+                [voters] if *stored.log_id() <= metrics.last_applied => Some(voters.len()),
+                _ => None,
+            }
+        })
+        .await
     }
 }
 
