@@ -48,7 +48,11 @@ is_wanted() {
 
 # Without debug information, which takes time to link and is read by nobody here.
 GOFLAGS="-buildvcs=false -ldflags=-s"
-export GOFLAGS
+# The compiler collects its garbage less often.
+GOGC=400
+export GOFLAGS GOGC
+# What every `make test` builds runs for seconds, and is not optimised.
+quick="-gcflags=all=-N -l -dwarf=false"
 
 failures=$directory/.failed
 : >"$failures"
@@ -65,7 +69,7 @@ echo "$tools" | while read -r name package version; do
         continue
     fi
     echo "installing $name $version"
-    if GOBIN=$directory go install "$package@$version"; then
+    if GOBIN=$directory go install "$quick" "$package@$version"; then
         echo "$package@$version" >"$stamp"
     else
         failed "$name" "$package@$version"
@@ -75,7 +79,7 @@ done
 echo "$own" | while read -r name module; do
     is_wanted "$name" || continue
     # The go command's own cache makes this quick when nothing changed.
-    (cd "$module" && go build -o "$directory/$name" .) || failed "$name" "its dependencies"
+    (cd "$module" && go build "$quick" -o "$directory/$name" .) || failed "$name" "its dependencies"
 done
 
 # Programs of Kubernetes, built together: what they share is compiled once.
