@@ -45,6 +45,8 @@ const MANY: u64 = 500;
 const BLOCK_STEP: u64 = 37;
 /// Pause between snapshots under load.
 const PAUSE: Duration = Duration::from_millis(60);
+/// Snapshots under load after which it ends until they are gone. Small writes after each take a page apiece, faster than pages come free beside them.
+const IN_A_ROW: usize = 40;
 const GONE_LIMIT: Duration = Duration::from_secs(120);
 
 /// How much is measured.
@@ -401,24 +403,26 @@ impl Bench<'_> {
 
     /// Snapshots of a volume that is written at depth 32; their times, and those of syncs of a file in between, ascending.
     fn under_load(&mut self, volume: &Volume) -> Result<(Vec<f64>, Vec<f64>)> {
-        quiet::wait(self.work);
         let load = Self::options(&volume.target, "randwrite", &Self::load(volume, 3600));
-        let mut fio = Running::start(self.work, "load", &load)?;
-        std::thread::sleep(Duration::from_secs(1));
         let probe = File::create(self.work.join("probe"))?;
         let (mut times, mut syncs) = (Vec::new(), Vec::new());
-        for _ in 0..self.size.snapshots {
-            let began = Instant::now();
-            probe.write_all_at(&[0x5a; 4096], 0)?;
-            probe.sync_data()?;
-            syncs.push(began.elapsed().as_secs_f64() * 1e3);
-            let (id, took) = self.snapshot(&volume.id)?;
-            times.push(took);
-            self.delete(vec![id])?;
-            std::thread::sleep(PAUSE);
-            ensure!(!fio.has_ended()?, "fio ended under snapshots");
+        while times.len() < self.size.snapshots {
+            self.wait_gone()?;
+            quiet::wait(self.work);
+            let mut fio = Running::start(self.work, "load", &load)?;
+            std::thread::sleep(Duration::from_secs(1));
+            for _ in 0..IN_A_ROW.min(self.size.snapshots - times.len()) {
+                let began = Instant::now();
+                probe.write_all_at(&[0x5a; 4096], 0)?;
+                probe.sync_data()?;
+                syncs.push(began.elapsed().as_secs_f64() * 1e3);
+                let (id, took) = self.snapshot(&volume.id)?;
+                times.push(took);
+                self.delete(vec![id])?;
+                std::thread::sleep(PAUSE);
+                ensure!(!fio.has_ended()?, "fio ended under snapshots");
+            }
         }
-        drop(fio);
         times.sort_by(f64::total_cmp);
         syncs.sort_by(f64::total_cmp);
         Ok((times, syncs))
