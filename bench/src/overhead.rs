@@ -3,7 +3,8 @@
 //!
 //! Invariants:
 //! - Both sides begin alike: the whole cluster and the client are started anew, as only that switches traces.
-//! - What somebody else does with the disk for a moment spoils one of a side's runs, not the side.
+//! - The disks lie in memory where they can: what is compared costs processor time only, which a disk would hide, and its moods are far more than the bar.
+//! - What somebody else does with the machine for a moment spoils one of a side's runs, not the side.
 //! - "On" is on: there are limits, far above what the disk gives; a collector got traces; the leader answers who looks.
 
 use std::path::{Path, PathBuf};
@@ -16,7 +17,9 @@ use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::rpc::metadata::metadata_client::MetadataClient;
 use opentelemetry_proto::tonic::collector::trace::v1 as otlp;
 use otlp::trace_service_server::{TraceService, TraceServiceServer};
+use rustix::fs::{Mode, OFlags};
 use serde::Serialize;
+use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 use tonic::transport::Channel;
 use tonic::transport::server::{Server as Listener, TcpIncoming};
@@ -30,6 +33,10 @@ use crate::report::{self, Options, Row, floor_row};
 
 const VOLUME: &str = "plain";
 const VOLUME_BYTES: u64 = 1 << 30;
+const DISK_SIZE: &str = "2GiB";
+/// A file system in memory, and what it has to have free for three disks.
+const MEMORY: &str = "/dev/shm";
+const MEMORY_BYTES: u64 = 7 << 30;
 /// Operations per second with everything on, of those with everything off.
 const KEPT_MIN: f64 = 0.97;
 /// Jobs, in their order, with the names of their rows.
@@ -66,7 +73,7 @@ impl Size {
     /// The one of `make bench`.
     pub fn of_bench(quick: bool) -> Self {
         // An even number: each side comes first as often as the other.
-        let (seconds, rounds) = if quick { (1, 2) } else { (2, 6) };
+        let (seconds, rounds) = if quick { (1, 2) } else { (1, 12) };
         Self { seconds, rounds }
     }
 }
@@ -107,7 +114,16 @@ pub fn run(options: &Options) -> Result<bool> {
 /// All of it, on a cluster of its own.
 pub fn measure(size: Size, work: &Path) -> Result<Report> {
     println!("limits, traces and the dashboard, off and on");
-    let cluster = Cluster::with_pool(work, "overhead")?;
+    let memory = in_memory();
+    if memory.is_none() {
+        println!(
+            "  on the disk, as {MEMORY} has no room or no O_DIRECT: 3 % may be lost in its noise"
+        );
+    }
+    let work = memory.as_ref().map_or(work, TempDir::path);
+    let options = ["--disk-size", DISK_SIZE, "--scrub-interval", "0"];
+    let cluster = Cluster::measured(work, "overhead", &options)?;
+    cluster.ashlar(&["pool", "create", "main"])?;
     let bytes = VOLUME_BYTES.to_string();
     let volume = ["--replicas", "3", "--size", &bytes];
     cluster.ashlar(&[&["volume", "create", VOLUME][..], &volume].concat())?;
@@ -140,6 +156,15 @@ pub fn measure(size: Size, work: &Path) -> Result<Report> {
         jobs: jobs.into(),
         spans,
     })
+}
+
+/// A directory in memory that can hold the disks.
+fn in_memory() -> Option<TempDir> {
+    let directory = tempfile::tempdir_in(MEMORY).ok()?;
+    let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::DIRECT;
+    rustix::fs::open(directory.path().join("probe"), flags, Mode::RUSR).ok()?;
+    let room = rustix::fs::statvfs(directory.path()).ok()?;
+    (room.f_bavail * room.f_frsize >= MEMORY_BYTES).then_some(directory)
 }
 
 struct Bench<'a> {
