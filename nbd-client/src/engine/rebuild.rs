@@ -403,6 +403,12 @@ impl Session {
         matches!(self.change, Change::Asked(_)) && groups.any(|g| g.members.iter().any(promoting))
     }
 
+    /// Whether a target of a group has all that it is to pull, and only waits for metadata.
+    pub(super) fn awaits_promotion(&self, g: usize) -> bool {
+        let mut members = self.groups[g].members.iter();
+        members.any(|m| m.target.phase == TargetPhase::Promoting)
+    }
+
     /// Whatever metadata answered: a promotion that is still wanted is asked for again.
     pub(super) fn rebuild_change_answered(&mut self) {
         for group in &mut self.groups {
@@ -479,13 +485,14 @@ impl Session {
         }
     }
 
-    /// A scrub found that members lack what others have. Whoever pulls from one of them, or was last told to, begins anew with another. No promotion is
-    /// asked for at that time, which could not be taken back: a scrub waits for the answer.
+    /// A scrub found that members lack what others have. Whoever pulls from one of them, or was last told to, begins anew with another.
     pub(super) fn sources_lack(&mut self, g: usize, lacking: PeerSet) {
         for member in &mut self.groups[g].members {
             let (phase, moved) = (member.target.phase, member.target.moved);
+            // Metadata cannot be asked to take a promotion back: then the scrub finds the target, too.
+            let is_under_way = phase >= TargetPhase::Draining && phase < TargetPhase::Promoting;
             if let Some((source, _)) = member.target.source
-                && phase >= TargetPhase::Draining
+                && is_under_way
                 && lacking.contains(source)
             {
                 member.target = Target {

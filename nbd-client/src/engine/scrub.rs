@@ -17,7 +17,7 @@
 //! - A difference counts only if it was seen twice, the second time under one layer list.
 //! - From when a block is read to be put back until that is done, no tombstone above the watermark that it was decided under is
 //!   forgotten: an older block cannot come back over a trim. If a restore's answer is lost, that stays so for the session.
-//! - Nothing is found while a promotion is asked for: its target is either looked at, too, or begins anew (`sources_lack`).
+//! - A chunk in which something was put back is not left while a target awaits its promotion: it is looked at again with that one.
 //! - One chunk's listings are in memory at a time.
 //!
 //! Longer than 600 lines: the stages and the answers to them share one state that nothing else may touch.
@@ -108,6 +108,8 @@ pub(super) struct Scrub {
     looks: u8,
     tries: u8,
     fixes: VecDeque<Fix>,
+    /// A replica lacked something of the chunk that is being mended.
+    lacked: bool,
     mending: Option<Mending>,
     next_at: Time,
     report_at: Time,
@@ -129,6 +131,7 @@ impl Scrub {
             looks: 0,
             tries: 0,
             fixes: VecDeque::new(),
+            lacked: false,
             mending: None,
             next_at: now,
             report_at: now.after(REPORT_PERIOD),
@@ -266,9 +269,7 @@ impl Session {
         }
         let group = &self.groups[g];
         let usable = group.in_sync.iter().all(|p| self.usable(p));
-        let is_changing =
-            group.recovering || group.reconcile.is_some() || self.is_promoting(group.in_sync);
-        if !usable || is_changing {
+        if !usable || group.recovering || group.reconcile.is_some() {
             run.next_at = self.now.after(PAUSE);
             return false;
         }
@@ -435,7 +436,9 @@ impl Session {
             run.next_at = self.now.after(pause);
         }
         let behind = found.fixes.iter().map(|fix| fix.behind);
-        self.sources_lack(run.group, behind.fold(PeerSet::EMPTY, PeerSet::union));
+        let behind = behind.fold(PeerSet::EMPTY, PeerSet::union);
+        run.lacked = !behind.is_empty();
+        self.sources_lack(run.group, behind);
         run.fixes = found.fixes.into();
         run.enter(Stage::Mending);
     }
@@ -445,6 +448,10 @@ impl Session {
             return false;
         }
         let Some(fix) = run.fixes.pop_front() else {
+            if run.lacked && self.awaits_promotion(run.group) {
+                run.next_at = self.now.after(PAUSE);
+                return false;
+            }
             let group = run.group as u64;
             let per_group = (self.view.size_bytes.div_ceil(CHUNK_SIZE)).max(1);
             let chunk = run.chunks.front().copied().unwrap_or(0);
