@@ -71,6 +71,26 @@ fn a_full_disk_has_a_page_for_what_was_written_after_a_trim() {
     }
 }
 
+#[test]
+fn a_small_write_does_not_wait_for_the_pages_of_a_large_one() {
+    let (mut h, _) = fresh(3 << 20, 1 << 20);
+    h.idle();
+    let large = h.request(write(0, 0, 40, v(1)));
+    h.tick();
+    // It is newer, and lies in the second page of the other.
+    let small = h.request(write(0, 20, 1, v(2)));
+    h.tick();
+    h.complete_last();
+    assert!(h.replies.contains_key(&small) && !h.replies.contains_key(&large));
+    h.idle();
+    assert!(h.replies.values().all(Result::is_ok));
+    let mut expected = [(BlockState::Data, v(1)); 40];
+    expected[20].1 = v(2);
+    assert_eq!(h.read_checked(0, 0, 40), expected);
+    let stats = h.store.stats();
+    assert_eq!((stats.redirected_pages, stats.used_bytes), (1, 3 << 16));
+}
+
 /// Lets write-back begin, with what was written until now.
 fn begin_write_back(h: &mut Harness) {
     h.flush(Version::ZERO, Version::ZERO);
@@ -108,6 +128,7 @@ fn write_back_goes_on_when_the_disk_fills_up_meanwhile() {
     begin_write_back(&mut h);
     let redirected = h.store.stats().redirected_pages;
     h.request(write(0, 0, 16, v(2)));
+    h.complete_last();
     assert_eq!(h.store.stats().redirected_pages, redirected + 1);
     for page in free..=last {
         h.request(write(0, page * 16, 1, v(3)));

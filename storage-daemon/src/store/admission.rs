@@ -5,71 +5,99 @@
 //! - The last free pages are for what has none yet. What is written anew as a whole gets another page, and gives its old one back only when
 //!   write-back has passed: where few are left it goes through the log instead, to the page that it has.
 
-use ashlar_proto::ids::{BLOCK_SIZE, BLOCKS_PER_PAGE};
+use std::ops::Range;
+
+use ashlar_proto::ids::BLOCK_SIZE;
 use ashlar_proto::wire;
 
 use super::Store;
 use super::api::StoreError;
 use super::index::PageKey;
+use super::staging::{PAGE, Staged};
 use super::writes::Stop;
 use crate::format::ENTRY_BYTES;
 
+/// The pages that a write touches, each with the places of its blocks in the write.
+fn pages_of(slot: u32, write: &wire::Write) -> impl Iterator<Item = (PageKey, Range<usize>)> {
+    let (first, end) = (
+        usize::from(write.range.first),
+        usize::from(write.range.end()),
+    );
+    let (chunk, layer) = (write.range.chunk.0, write.snapshot.0);
+    (first / PAGE..end.div_ceil(PAGE)).map(move |page| {
+        let places = (page * PAGE).max(first) - first..((page + 1) * PAGE).min(end) - first;
+        let page = page as u8;
+        (
+            PageKey {
+                slot,
+                chunk,
+                layer,
+                page,
+            },
+            places,
+        )
+    })
+}
+
+/// Most bytes of the records of a write of so many blocks and whole pages, with so many changes between what is accepted and what is not, and
+/// layers to be erased.
+fn record_bytes(blocks: usize, whole: usize, edges: usize, stale: usize) -> usize {
+    let records = whole * 2 + 2 + edges + stale * (edges + 1);
+    records * ENTRY_BYTES + blocks * 4 + whole * 4
+}
+
 impl Store {
-    /// Checks room in the log and on the disk; says whether whole pages go to fresh pages.
+    /// Whether the whole pages of a write go to fresh pages.
+    pub(super) fn may_redirect(&self, slot: u32, write: &wire::Write) -> bool {
+        let (mut whole, mut beside, mut replaces) = (0, 0, false);
+        for (key, places) in pages_of(slot, write) {
+            if places.len() == PAGE {
+                whole += 1;
+                replaces |= self.index.has_place(key);
+            } else {
+                beside += u32::from(self.index.needs_reservation(key));
+            }
+        }
+        let blocks = write.range.count;
+        let record_bytes = record_bytes(blocks.into(), whole as usize, 0, 0);
+        // What is too large for the log has no choice.
+        let has_pages = match replaces && !self.exceeds_log(record_bytes, blocks.into()) {
+            true => self.allocator.can_replace(whole + beside),
+            false => self.allocator.can_reserve(whole + beside),
+        };
+        has_pages && self.allocator.ready() >= whole
+    }
+
+    /// Checks room in the log and on the disk for what is accepted of a write; its staged pages have theirs.
     pub(super) fn admit_write(
         &self,
         slot: u32,
         write: &wire::Write,
         accepted: &[bool],
         stale: usize,
-    ) -> Result<bool, Stop> {
-        let (mut whole, mut need_with, mut need_without) = (0u32, 0u32, 0u32);
-        let (mut log_blocks, mut replaces) = (0u32, false);
-        let page_of = |block: u16| block / BLOCKS_PER_PAGE as u16;
-        let pages = page_of(write.range.first)..=page_of(write.range.end() - 1);
+        staged: &[Staged],
+    ) -> Result<(), Stop> {
         // Where there is room for all of them, it does not matter which need none.
-        let scarce = !self.allocator.can_replace(pages.len() as u32);
-        for page in pages {
-            let first = (page * BLOCKS_PER_PAGE as u16).max(write.range.first);
-            let end = ((page + 1) * BLOCKS_PER_PAGE as u16).min(write.range.end());
-            let at = |b: u16| usize::from(b - write.range.first);
-            let taken = accepted[at(first)..at(end - 1) + 1]
-                .iter()
-                .filter(|a| **a)
-                .count() as u32;
-            let key = PageKey {
-                slot,
-                chunk: write.range.chunk.0,
-                layer: write.snapshot.0,
-                page: page as u8,
+        if !self
+            .allocator
+            .can_reserve(accepted.len().div_ceil(PAGE) as u32 + 1)
+        {
+            let needs_page = |(key, places): &(PageKey, Range<usize>)| {
+                accepted[places.clone()].contains(&true)
+                    && staged.iter().all(|s| s.page != key.page)
+                    && self.index.needs_reservation(*key)
             };
-            let need = u32::from(scarce && taken > 0 && self.index.needs_reservation(key));
-            need_without += need;
-            if taken == BLOCKS_PER_PAGE {
-                whole += 1;
-                replaces |= scarce && self.index.has_place(key);
-            } else {
-                need_with += need;
-                log_blocks += taken;
+            let need = pages_of(slot, write).filter(needs_page).count() as u32;
+            if !self.allocator.can_reserve(need) {
+                return Err(Stop::Refuse(StoreError::NoSpace));
             }
         }
         let edges = accepted.windows(2).filter(|w| w[0] != w[1]).count();
-        let records = whole as usize * 2 + 2 + edges + stale * (edges + 1);
-        let record_bytes = records * ENTRY_BYTES + accepted.len() * 4 + whole as usize * 4;
-        let all_blocks = log_blocks + whole * BLOCKS_PER_PAGE;
-        // What is too large for the log has no choice.
-        let has_choice = replaces && !self.exceeds_log(record_bytes, all_blocks);
-        let has_pages = match has_choice {
-            true => self.allocator.can_replace(whole + need_with),
-            false => self.allocator.can_reserve(whole + need_with),
-        };
-        let redirect = whole > 0 && self.allocator.ready() >= whole && has_pages;
-        if !redirect && !self.allocator.can_reserve(need_without) {
-            return Err(Stop::Refuse(StoreError::NoSpace));
-        }
-        let data_blocks = if redirect { log_blocks } else { all_blocks };
-        self.admit_log(record_bytes, data_blocks)?;
-        Ok(redirect)
+        let blocks = accepted.iter().filter(|a| **a).count() - staged.len() * PAGE;
+        self.admit_log(
+            record_bytes(accepted.len(), staged.len(), edges, stale),
+            blocks as u32,
+        )
     }
 
     /// Whether the log would have no room for so much if it were empty.

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - `tail batch .. head` is one contiguous circular run of `used` bytes; a batch never wraps.
 //! - Batches complete in order: `completed` is the highest such that it and all before it outlive the process
-//!   (redirected data included, which is on the device). Acknowledgements follow `completed`.
+//!   (the fresh pages that they name were on the device before). Acknowledgements follow `completed`.
 //! - A batch is written durably only when all before it are durable and it names no fresh pages; then it is
 //!   durable once it completes.
 //! - `durable <= completed`; `marker <= durable` is the highest claim that a durable batch carries.
@@ -98,8 +98,6 @@ pub(super) struct OpenBatch {
     /// What is being copied together, behind all of `data`.
     copied: Option<AlignedBuffer>,
     pub(super) data_blocks: u32,
-    /// Writes of redirected pages that are not done.
-    pub(super) redirects: u32,
     pub(super) acks: Vec<Ack>,
     /// Holds something that a client asked for.
     pub(super) fresh: bool,
@@ -135,7 +133,7 @@ fn pages_named(records: &[Record]) -> u64 {
 
 struct Flight {
     sequence: u64,
-    pending: u32,
+    written: bool,
     /// Its write is on stable storage when it is done.
     durable: bool,
     acks: Acks,
@@ -288,8 +286,7 @@ impl Log {
         let (offset, waste) = self.placement(total);
         let sequence = self.next_sequence;
         // Somebody waits for a sync, and everything that recovery needs before this batch is durable: one
-        // durable write does what a write and a sync would. A fresh page is on the device before the batch closes
-        // as often as not, but only a sync makes it last.
+        // durable write does what a write and a sync would. A fresh page is on the device by now, but only a sync makes it last.
         let has_pages = |r: &Record| matches!(r.kind, RecordKind::Redirect { .. });
         let durable = self.durable == self.last_sequence
             && open.acks.iter().any(|a| a.durable)
@@ -328,7 +325,7 @@ impl Log {
         self.claims.push_back((sequence, self.durable));
         self.flights.push_back(Flight {
             sequence,
-            pending: 1 + open.redirects,
+            written: false,
             durable,
             acks: open.acks.drain(..).collect(),
         });
@@ -367,17 +364,13 @@ impl Log {
         }
     }
 
-    /// One write of a batch is done; returns the answers that are due, in order.
+    /// A batch is written; returns the answers that are due, in order.
     pub(super) fn complete(&mut self, sequence: u64) -> Acks {
-        if sequence == self.next_sequence {
-            self.open.redirects = self.open.redirects.saturating_sub(1);
-            return Acks::new();
-        }
         if let Some(flight) = self.flights.iter_mut().find(|f| f.sequence == sequence) {
-            flight.pending = flight.pending.saturating_sub(1);
+            flight.written = true;
         }
         let mut due = Acks::new();
-        while self.flights.front().is_some_and(|f| f.pending == 0) {
+        while self.flights.front().is_some_and(|f| f.written) {
             if let Some(mut flight) = self.flights.pop_front() {
                 self.completed = flight.sequence;
                 if flight.durable {

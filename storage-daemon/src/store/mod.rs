@@ -10,7 +10,7 @@
 //! | `clones`, `flatten` | what a clone inherits, and copying it |
 //! | `sectors`, `retries` | requests that wait for page metadata; reads that failed and are tried again |
 //! | `sync` | flushes, grouped fdatasync, the superblock |
-//! | `staging` | whole pages of a rebuild, written before they are logged |
+//! | `staging` | whole pages, written before they are logged |
 //! | `writeback`, `burst`, `plans` | from the log to the home pages |
 //! | `recovery`, `recovery_slots`, `recovery_log`, `replay` | opening a disk |
 //! | `space` | high-water mark, pages given back later |
@@ -93,7 +93,6 @@ const READS_MAX: usize = 16 * 1024;
 enum Target {
     /// A batch of this sequence; whether it is written durably.
     Batch(u64, bool),
-    Redirect(u64),
     Staged(u64),
     Read {
         job: u64,
@@ -120,7 +119,7 @@ enum Target {
 struct Parked {
     tag: u64,
     request: StoreRequest,
-    /// Its data's checksums were verified.
+    /// It was checked, with its data's checksums, and staged.
     verified: bool,
     /// Times that a read was repeated because what it read had moved.
     attempts: u8,
@@ -454,7 +453,7 @@ impl Store {
 
     fn dispatch(&mut self, target: Target, bytes: Option<Bytes>, out: &mut Vec<StoreCommand>) {
         match target {
-            Target::Batch(sequence, _) | Target::Redirect(sequence) => {
+            Target::Batch(sequence, _) => {
                 let due = self.log.complete(sequence);
                 self.settle(due, out);
                 self.wake_batch_waiters(out);

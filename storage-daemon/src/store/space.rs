@@ -247,7 +247,7 @@ impl Store {
 
     /// Gives pages back once every write that is in flight now is done.
     pub(super) fn release_later(&mut self, pages: Vec<u32>) {
-        let after_batch = if self.log.open.is_empty() && self.log.open.redirects == 0 {
+        let after_batch = if self.log.open.is_empty() {
             self.log.last_sequence
         } else {
             self.log.open.forced = true;

@@ -1,17 +1,19 @@
-//! Whole pages that a rebuild brings (R7): they are written to fresh pages first, and logged when they are there. Through the log they would
-//! be written twice and read once more, and everybody's writes would wait for its room.
+//! Whole pages of a write, and of what a rebuild brings (R7): they are written to fresh pages first, and logged when they are there. Through the log
+//! they would be written twice and read once more, and everybody's writes would wait for its room.
 //!
 //! Invariants:
-//! - A staged page is on the device before a record names it. So no batch waits for it, as one does for the pages of a client's write.
-//! - Whether a block is wanted is decided when the merge is applied, as for any: a page of which one is not is given back, and the others go
+//! - A staged page is on the device before a record names it. So no batch waits for it, nor do the small writes of other volumes.
+//! - Whether a block is wanted is decided when the request is applied, as for any: a page of which one is not is given back, and the others go
 //!   through the log.
 //! - No block of a staged page is older than its record says. Write-back may take the page home while a later batch has a trim of one: when
 //!   that is all the log has left of the block, the trim has to be newer than the home.
 //! - Staged pages belong to one request, which gives back what it does not use wherever it ends.
 
 use ashlar_platform::disk::{DiskCommand, Persistence};
-use ashlar_proto::ids::{BLOCKS_PER_PAGE, BlockRange, ChunkIndex, Version};
-use ashlar_proto::wire::BlockState;
+use ashlar_proto::ids::{
+    BLOCK_SIZE, BLOCKS_PER_PAGE, BlockRange, ChunkIndex, PAGE_SIZE, Version, VolumeId,
+};
+use ashlar_proto::wire::{self, BlockState};
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
@@ -19,6 +21,7 @@ use smallvec::SmallVec;
 use super::api::{PullBlock, StoreCommand, StoreError, StoreRequest};
 use super::index::BlockKey;
 use super::removal::check_pull;
+use super::writes::{check_write, slice_payload};
 use super::{Parked, Store, Target};
 use crate::format::{Record, RecordKind};
 
@@ -31,13 +34,13 @@ const ALIKE_MIN: usize = 12;
 /// A page that is on the device, or on its way there, and in no record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Staged {
-    /// Place of its first block in the merge.
-    at: usize,
+    /// Place of its first block in the request.
+    pub(super) at: usize,
     /// Its number within the chunk.
     pub(super) page: u8,
     /// That of most of its blocks.
     version: Version,
-    physical: u32,
+    pub(super) physical: u32,
 }
 
 impl Staged {
@@ -52,7 +55,7 @@ impl Staged {
     }
 }
 
-/// Merges whose pages are being written, with the number of writes that are missing.
+/// Requests whose pages are being written, with the number of writes that are missing.
 #[derive(Default)]
 pub(super) struct StagingState {
     waiting: FxHashMap<u64, (Parked, u32)>,
@@ -102,43 +105,84 @@ fn whole_pages(blocks: &[PullBlock]) -> SmallVec<[(usize, Version); 4]> {
     found
 }
 
+/// The data of some staged pages of a request; those of a write follow each other in it.
+fn data_of(request: &StoreRequest, run: &[Staged]) -> SmallVec<[Bytes; 4]> {
+    let mut data = SmallVec::new();
+    match request {
+        StoreRequest::Write { write, .. } => {
+            let (start, length) = (run[0].at * BLOCK_SIZE, run.len() * PAGE_SIZE);
+            slice_payload(&write.data, start, length, &mut data);
+        }
+        StoreRequest::PullApply { blocks, .. } => {
+            let pages = run.iter().flat_map(|s| &blocks[s.at..s.at + PAGE]);
+            data.extend(pages.map(|b| b.data.clone()));
+        }
+        _ => {}
+    }
+    data
+}
+
 impl Store {
-    /// A merge came: begins to write its whole pages, and it goes on when they are there. Gives it back if it has none.
-    pub(super) fn stage(&mut self, mut p: Parked, out: &mut Vec<StoreCommand>) -> Option<Parked> {
-        if let StoreRequest::PullApply { blocks, .. } = &p.request
-            && let Err(error) = check_pull(blocks)
-        {
-            self.refuse(&p, error, out);
-            return None;
+    /// Checks an update that came, and finds a place for each whole page of it, as far as there is room.
+    pub(super) fn take_pages(&mut self, p: &mut Parked) -> Result<(), StoreError> {
+        match &p.request {
+            StoreRequest::Write { volume, write, .. } => {
+                check_write(write)?;
+                if usize::from(write.range.count) >= PAGE {
+                    p.staged = self.take_written(*volume, write);
+                }
+            }
+            StoreRequest::Repair { write, .. } => check_write(write)?,
+            StoreRequest::PullApply {
+                volume,
+                chunk,
+                blocks,
+                ..
+            } => {
+                check_pull(blocks)?;
+                p.staged = self.take_pulled(*volume, *chunk, blocks);
+            }
+            _ => {}
         }
-        p.staged = self.take_pages(&p.request);
-        if p.staged.is_empty() {
-            return Some(p);
-        }
-        let writes = self.write_staged(&p, out);
-        self.staging.waiting.insert(self.staging.next, (p, writes));
-        self.staging.next += 1;
-        None
+        Ok(())
     }
 
-    /// Finds a place for each whole page of a merge, as far as there is room.
-    fn take_pages(&mut self, request: &StoreRequest) -> Vec<Staged> {
-        let mut staged = Vec::new();
-        let StoreRequest::PullApply {
-            volume,
-            chunk,
-            blocks,
-            ..
-        } = request
-        else {
-            return staged;
-        };
-        let Some(slot) = self.index.replica(*volume).map(|r| r.slot) else {
-            return staged;
-        };
-        if self.staging.waiting.len() >= self.config.queue_requests_max {
-            return staged;
+    /// The slot of a replica for which pages may be staged now.
+    fn staging_slot(&self, volume: VolumeId) -> Option<u32> {
+        let has_room = self.staging.waiting.len() < self.config.queue_requests_max;
+        let replica = self.index.replica(volume).filter(|_| has_room)?;
+        Some(replica.slot)
+    }
+
+    /// For all whole pages of a write, or for none.
+    fn take_written(&mut self, volume: VolumeId, write: &wire::Write) -> Vec<Staged> {
+        let slot = self.staging_slot(volume);
+        if !slot.is_some_and(|slot| self.may_redirect(slot, write)) {
+            return Vec::new();
         }
+        let (first, end) = (write.range.first.into(), write.range.end().into());
+        let whole = usize::div_ceil(first, PAGE)..usize::div_euclid(end, PAGE);
+        let staged = whole.map_while(|page| {
+            Some(Staged {
+                at: page * PAGE - first,
+                page: page as u8,
+                version: write.version,
+                physical: self.allocator.allocate_unreserved()?,
+            })
+        });
+        staged.collect()
+    }
+
+    fn take_pulled(
+        &mut self,
+        volume: VolumeId,
+        chunk: ChunkIndex,
+        blocks: &[PullBlock],
+    ) -> Vec<Staged> {
+        let mut staged = Vec::new();
+        let Some(slot) = self.staging_slot(volume) else {
+            return staged;
+        };
         for (at, version) in whole_pages(blocks) {
             let key = BlockKey {
                 slot,
@@ -164,15 +208,11 @@ impl Store {
         staged
     }
 
-    /// Writes staged pages, neighbours in one command; how many those are.
-    fn write_staged(&mut self, p: &Parked, out: &mut Vec<StoreCommand>) -> u32 {
-        let StoreRequest::PullApply { blocks, .. } = &p.request else {
-            return 0;
-        };
+    /// Writes the staged pages of a request, neighbours in one command; it goes on when they are there.
+    pub(super) fn stage(&mut self, p: Parked, out: &mut Vec<StoreCommand>) {
         let mut writes = 0;
         for run in p.staged.chunk_by(|a, b| a.physical + 1 == b.physical) {
-            let pages = run.iter().flat_map(|s| &blocks[s.at..s.at + PAGE]);
-            let data: SmallVec<[Bytes; 4]> = pages.map(|b| b.data.clone()).collect();
+            let data = data_of(&p.request, run);
             let token = self.token(Target::Staged(self.staging.next));
             out.push(StoreCommand::Disk(DiskCommand::Write {
                 until: Persistence::Device,
@@ -182,7 +222,8 @@ impl Store {
             }));
             writes += 1;
         }
-        writes
+        self.staging.waiting.insert(self.staging.next, (p, writes));
+        self.staging.next += 1;
     }
 
     /// One of these writes is done.
@@ -258,6 +299,14 @@ impl Store {
     /// Gives back staged pages that no record names.
     pub(super) fn unstage(&mut self, staged: &[Staged]) {
         for page in staged {
+            self.allocator.release(page.physical);
+        }
+    }
+
+    /// Likewise those of a write of which not every block is accepted.
+    pub(super) fn unstage_superseded(&mut self, staged: &mut Vec<Staged>, accepted: &[bool]) {
+        let is_superseded = |s: &mut Staged| accepted[s.at..s.at + PAGE].contains(&false);
+        for page in staged.extract_if(.., is_superseded) {
             self.allocator.release(page.physical);
         }
     }

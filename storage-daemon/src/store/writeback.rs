@@ -320,7 +320,7 @@ impl Store {
         if !marked {
             self.log.open.forced = true;
         }
-        let open = !self.log.open.is_empty() || self.log.open.redirects > 0;
+        let open = !self.log.open.is_empty();
         self.close_wanted |= open;
         burst.wait = if open {
             self.log.next_sequence

@@ -6,7 +6,6 @@
 //! - "Superseded" is answered after the batch of the superseding record.
 //! - A request enters one batch whole, or waits in the queue in order of arrival.
 
-use ashlar_platform::disk::{DiskCommand, Persistence};
 use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{
     BLOCK_SIZE, BLOCKS_PER_PAGE, BlockRange, SnapshotNumber, Version, VolumeId,
@@ -18,7 +17,8 @@ use smallvec::SmallVec;
 use super::api::{StoreCommand, StoreError, StoreReply, StoreRequest};
 use super::index::{BlockKey, Overlay, Place};
 use super::log::{Ack, Answer};
-use super::{Parked, Store, Target};
+use super::staging::Staged;
+use super::{Parked, Store};
 use crate::format::{Record, RecordKind};
 
 /// What kind of update decides whether equal versions apply.
@@ -93,7 +93,15 @@ pub(super) fn slice_payload(
     }
 }
 
-fn verify_data(count: u16, checksums: &Checksums, data: &Payload) -> Result<(), StoreError> {
+/// Whether a write is what it should be, its checksums included.
+pub(super) fn check_write(write: &wire::Write) -> Result<(), StoreError> {
+    let (count, checksums, data) = (write.range.count, &write.checksums, &write.data);
+    if !range_is_valid(write.range)
+        || u32::from(count) > wire::MAX_DATA_BLOCKS
+        || write.version.is_zero()
+    {
+        return Err(StoreError::Invalid("range or version"));
+    }
     let bytes: usize = data.iter().map(Bytes::len).sum();
     if checksums.len() != usize::from(count) || bytes != usize::from(count) * BLOCK_SIZE {
         return Err(StoreError::Invalid(
@@ -151,27 +159,34 @@ impl Store {
 
     /// Puts an update into the open batch, or parks or refuses it; gives it back if the log is full.
     fn update(&mut self, mut p: Parked, out: &mut Vec<StoreCommand>) -> Option<Parked> {
-        let first_time = !std::mem::replace(&mut p.verified, true);
         let tag = p.tag;
         self.name_layers(&mut p.request);
-        if first_time && matches!(p.request, StoreRequest::PullApply { .. }) {
-            p = self.stage(p, out)?;
+        if !std::mem::replace(&mut p.verified, true) {
+            if let Err(error) = self.take_pages(&mut p) {
+                self.refuse(&p, error, out);
+                return None;
+            }
+            if !p.staged.is_empty() {
+                self.stage(p, out);
+                return None;
+            }
         }
+        let staged = &mut p.staged;
         let stop = match &p.request {
             StoreRequest::Write {
                 volume,
                 write,
                 client,
-            } => self.write(tag, *volume, write, Mode::Write, *client, first_time, out),
+            } => self.write(tag, *volume, write, Mode::Write, *client, staged, out),
             StoreRequest::Repair { volume, write } => {
-                self.write(tag, *volume, write, Mode::Repair, false, first_time, out)
+                self.write(tag, *volume, write, Mode::Repair, false, staged, out)
             }
             StoreRequest::Trim {
                 volume,
                 trim,
                 client,
             } => self.trim(tag, *volume, trim, *client, out),
-            StoreRequest::PullApply { .. } => self.pull(tag, &p.request, &mut p.staged, out),
+            StoreRequest::PullApply { .. } => self.pull(tag, &p.request, staged, out),
             _ => Stop::Refuse(StoreError::Invalid("not an update")),
         };
         match stop {
@@ -257,6 +272,7 @@ impl Store {
         }
     }
 
+    /// A write or a repair. It takes those staged pages that it uses.
     #[expect(clippy::too_many_arguments, reason = "one caller per kind of update")]
     fn write(
         &mut self,
@@ -265,20 +281,9 @@ impl Store {
         write: &wire::Write,
         mode: Mode,
         client: bool,
-        first_time: bool,
+        staged: &mut Vec<Staged>,
         out: &mut Vec<StoreCommand>,
     ) -> Stop {
-        if first_time {
-            if !range_is_valid(write.range)
-                || u32::from(write.range.count) > wire::MAX_DATA_BLOCKS
-                || write.version.is_zero()
-            {
-                return Stop::Refuse(StoreError::Invalid("range or version"));
-            }
-            if let Err(error) = verify_data(write.range.count, &write.checksums, &write.data) {
-                return Stop::Refuse(error);
-            }
-        }
         let Some(replica) = self.index.replica(volume) else {
             return Stop::Refuse(StoreError::UnknownVolume);
         };
@@ -339,10 +344,10 @@ impl Store {
             Mode::Repair => self.stale_layers(slot, write.range, write.snapshot),
             Mode::Write => SmallVec::new(),
         };
-        let redirect = match self.admit_write(slot, write, &accepted, stale.len()) {
-            Ok(redirect) => redirect,
-            Err(stop) => return stop,
-        };
+        self.unstage_superseded(staged, &accepted);
+        if let Err(stop) = self.admit_write(slot, write, &accepted, stale.len(), staged) {
+            return stop;
+        }
         if mode == Mode::Repair {
             self.stats.repaired_blocks += u64::from(blocks);
         }
@@ -351,7 +356,8 @@ impl Store {
                 accepted[usize::from(i)]
             });
         }
-        self.append_write(slot, number, write, &accepted, redirect, out);
+        self.append_write(slot, number, write, &accepted, staged);
+        staged.clear();
         let all = blocks == u32::from(write.range.count);
         let outcome = if all {
             WriteOutcome::Applied
@@ -377,44 +383,25 @@ impl Store {
         number: u64,
         write: &wire::Write,
         accepted: &[bool],
-        redirect: bool,
-        out: &mut Vec<StoreCommand>,
+        staged: &[Staged],
     ) {
         self.log.open.fresh = true;
         self.last_write = self.now;
-        let mut at = 0u16;
-        let count = write.range.count;
-        let mut pages: SmallVec<[(u16, u32); 16]> = SmallVec::new();
-        while at < count {
-            if !accepted[usize::from(at)] {
-                at += 1;
+        let mut pages = staged.iter().peekable();
+        let mut at = 0;
+        while at < accepted.len() {
+            if let Some(page) = pages.next_if(|page| page.at == at) {
+                self.append_redirect(slot, number, write, at as u16, page.physical);
+                at += BLOCKS_PER_PAGE as usize;
                 continue;
             }
-            let page = BLOCKS_PER_PAGE as u16;
-            let whole = |at: u16| {
-                redirect
-                    && (write.range.first + at).is_multiple_of(page)
-                    && at + page <= count
-                    && accepted[usize::from(at)..usize::from(at + page)]
-                        .iter()
-                        .all(|a| *a)
-            };
-            if whole(at)
-                && let Some(physical) = self.allocator.allocate_unreserved()
-            {
-                self.append_redirect(slot, number, write, at, physical);
-                pages.push((at, physical));
-                at += page;
-                continue;
+            let end = pages.peek().map_or(accepted.len(), |page| page.at);
+            let run = accepted[at..end].iter().take_while(|a| **a).count();
+            if run > 0 {
+                self.append_run(slot, number, write, at as u16, (at + run) as u16);
             }
-            let mut end = at + 1;
-            while end < count && accepted[usize::from(end)] && !whole(end) {
-                end += 1;
-            }
-            self.append_run(slot, number, write, at, end);
-            at = end;
+            at += run.max(1);
         }
-        self.write_redirected(write, &pages, out);
     }
 
     /// Blocks `at..end` of a write go through the log.
@@ -470,44 +457,6 @@ impl Store {
             },
         };
         self.push_redirect(slot, record);
-    }
-
-    /// Writes the data of redirected pages, neighbours in one command.
-    fn write_redirected(
-        &mut self,
-        write: &wire::Write,
-        pages: &[(u16, u32)],
-        out: &mut Vec<StoreCommand>,
-    ) {
-        let page = BLOCKS_PER_PAGE as u16;
-        let mut i = 0;
-        while i < pages.len() {
-            let mut n = 1;
-            while i + n < pages.len()
-                && pages[i + n].1 == pages[i].1 + n as u32
-                && pages[i + n].0 == pages[i].0 + n as u16 * page
-            {
-                n += 1;
-            }
-            let mut data = SmallVec::new();
-            let start = usize::from(pages[i].0) * BLOCK_SIZE;
-            slice_payload(
-                &write.data,
-                start,
-                n * usize::from(page) * BLOCK_SIZE,
-                &mut data,
-            );
-            let offset = self.page_offset(pages[i].1);
-            let token = self.token(Target::Redirect(self.log.next_sequence));
-            self.log.open.redirects += 1;
-            out.push(StoreCommand::Disk(DiskCommand::Write {
-                until: Persistence::Device,
-                token,
-                offset,
-                data,
-            }));
-            i += n;
-        }
     }
 
     /// Answers when a batch is complete (0: now).

@@ -105,6 +105,10 @@ impl TestDisk {
     /// Completes one command, which is chosen at random.
     pub fn complete(&mut self, rng: &mut Rng) -> DiskCompletion {
         let at = rng.below(self.in_flight.len() as u64) as usize;
+        self.complete_at(at)
+    }
+
+    fn complete_at(&mut self, at: usize) -> DiskCompletion {
         let (command, completed) = self.in_flight.swap_remove(at);
         self.ios += 1;
         match command {
@@ -370,6 +374,12 @@ impl Harness {
         self.next_tag += 1;
         self.step(StoreEvent::Request { tag, request });
         tag
+    }
+
+    /// Completes what was just asked of the disk, before all that it had.
+    pub fn complete_last(&mut self) {
+        let completion = self.disk.complete_at(self.disk.in_flight.len() - 1);
+        self.step(StoreEvent::Disk(completion));
     }
 
     /// Completes one I/O, then ends the iteration.
