@@ -61,7 +61,7 @@ fn a_full_disk_has_a_page_for_what_was_written_after_a_trim() {
         if refused {
             // Somebody takes whatever becomes free.
             let tag = h.request(write(0, pages * 16, 1, v(3)));
-            refused = h.replies.remove(&tag) == Some(Err(StoreError::NoSpace));
+            refused = h.replies.remove(&tag).is_some_and(|reply| reply.is_err());
         }
     }
     assert!(refused, "every page is promised to a block in the log");
@@ -142,16 +142,17 @@ fn write_back_goes_on_when_the_disk_fills_up_meanwhile() {
     assert_eq!(h.read_checked(0, last * 16, 1)[0].1, v(4));
 }
 
-/// Writes a block again in each second, so that the store is never idle, until there is room for another page.
+/// Writes a block again and again, so that the store is never idle, until there is room for another page: who needs one is put off until then.
 fn wait_for_room(h: &mut Harness) {
-    for second in 1..=10 {
-        h.now = h.now.after(Duration::from_secs(1));
-        h.call(write(0, 0, 1, v(100 + second))).unwrap();
-        if h.call(write(1, 0, 1, v(200 + second))).is_ok() {
-            return;
+    for round in 1..=50 {
+        h.now = h.now.after(Duration::from_millis(10));
+        h.call(write(0, 0, 1, v(100 + round))).unwrap();
+        match h.call(write(1, 0, 1, v(200 + round))) {
+            Ok(_) => return,
+            Err(error) => assert_eq!(error, StoreError::Busy, "round {round}"),
         }
     }
-    panic!("no room after ten seconds: {:?}", h.store.stats());
+    panic!("no room after half a second: {:?}", h.store.stats());
 }
 
 /// Writes all of so many pages of the first chunk.
@@ -194,6 +195,56 @@ fn what_a_deleted_snapshot_held_of_a_full_disk_is_free_soon_although_somebody_al
     assert_full(&mut h);
     h.put_layers(&list(2, Vec::new()));
     wait_for_room(&mut h);
+}
+
+#[test]
+fn writes_wait_for_the_pages_of_snapshots_that_come_and_go() {
+    let (mut h, geometry) = fresh(6 << 20, 1 << 20);
+    let pages = geometry.page_count / 3;
+    fill(&mut h, 0..pages, v(1), 0);
+    // Much slower than these writes.
+    let config = StoreConfig {
+        merge_pause: Duration::from_secs(1),
+        ..config()
+    };
+    let mut h = Harness::start_with(config, h.shutdown(), 1, 2);
+    h.settle();
+    let mut put_off = 0;
+    for layer in 1..=20 {
+        h.put_layers(&LayerList {
+            revision: layer.into(),
+            settled: SnapshotNumber(layer),
+            live: Vec::new(),
+        });
+        for page in 0..pages {
+            let write = write_layer(0, page * 16, 1, v(1 + u64::from(layer)), layer);
+            while let Err(error) = h.call(write.clone()) {
+                assert_eq!(error, StoreError::Busy, "layer {layer}, page {page}");
+                h.now = h.now.after(Duration::from_millis(10));
+                put_off += 1;
+            }
+        }
+    }
+    assert!(put_off > 0);
+    for page in 0..pages {
+        let read = h.read_layer_checked(0, page * 16, 2, 20);
+        assert_eq!([read[0].1, read[1].1], [v(21), v(1)]);
+    }
+}
+
+#[test]
+fn a_write_is_not_put_off_for_ever_by_trims_that_free_nothing() {
+    let (mut h, geometry) = fresh(3 << 20, 1 << 20);
+    fill(&mut h, 0..geometry.page_count, v(1), 0);
+    h.idle();
+    let answers = (1..=12).map(|second| {
+        h.now = h.now.after(Duration::from_secs(1));
+        h.request(trim(2, 0, 16, v(100 + second)));
+        h.call(write(1, 0, 1, v(200 + second))).unwrap_err()
+    });
+    let answers: Vec<_> = answers.collect();
+    assert_eq!(answers[..10], [const { StoreError::Busy }; 10]);
+    assert_eq!(answers[10..], [const { StoreError::NoSpace }; 2]);
 }
 
 /// The log names its pages.

@@ -70,7 +70,7 @@ impl Store {
 
     /// Checks room in the log and on the disk for what is accepted of a write; its staged pages have theirs.
     pub(super) fn admit_write(
-        &self,
+        &mut self,
         slot: u32,
         write: &wire::Write,
         accepted: &[bool],
@@ -89,7 +89,7 @@ impl Store {
             };
             let need = pages_of(slot, write).filter(needs_page).count() as u32;
             if !self.allocator.can_reserve(need) {
-                return Err(Stop::Refuse(StoreError::NoSpace));
+                return Err(Stop::Refuse(self.lack_pages()));
             }
         }
         let edges = accepted.windows(2).filter(|w| w[0] != w[1]).count();

@@ -34,6 +34,7 @@ pub(super) struct Allocator {
     held: u32,
     /// Where the next page to be discarded is looked for.
     discard_cursor: usize,
+    released: u64,
 }
 
 /// Clears a bit; whether it was set.
@@ -62,6 +63,7 @@ impl Allocator {
             due_count: 0,
             held: 0,
             discard_cursor: 0,
+            released: 0,
         }
     }
 
@@ -91,6 +93,11 @@ impl Allocator {
     /// Pages promised.
     pub(super) fn reserved(&self) -> u32 {
         self.reserved
+    }
+
+    /// Pages that were given back so far.
+    pub(super) fn released(&self) -> u64 {
+        self.released
     }
 
     pub(super) fn can_reserve(&self, count: u32) -> bool {
@@ -171,6 +178,7 @@ impl Allocator {
     /// The page is free again, and the device does not know it.
     pub(super) fn release(&mut self, page: u32) {
         self.set_free(page);
+        self.released += 1;
         self.fresh.resize(self.free.len(), 0);
         if let Some(word) = self.fresh.get_mut(page as usize / 64) {
             *word |= 1 << (page % 64);

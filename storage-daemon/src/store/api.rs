@@ -524,7 +524,7 @@ pub enum StoreError {
     /// Still recovering, or closed.
     #[error("the store is not open")]
     NotReady,
-    /// Too much is queued.
+    /// Too much is queued, or the pages that a write needs are only about to be free.
     #[error("the store is busy")]
     Busy,
     /// No room beyond the reserve.

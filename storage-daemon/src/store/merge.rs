@@ -16,7 +16,7 @@
 //!   and state as they were, and their erasure under the old one. Write-back then frees the page.
 //! - Page metadata that could not be read is read again before anything is made of it.
 //! - A step needs no free page: what would need one waits until write-back has made a relabelling of it.
-//! - One step is under way at a time, and while there are requests a pause lies between steps. One that is not overdue
+//! - One step is under way at a time, and while there are requests that need no page of it a pause lies between steps. One that is not overdue
 //!   begins only while the log is at most half full, or write-back has no reason to make it emptier, and nobody
 //!   waits for it. One that is overdue goes before the next burst: load without an end does not keep what was
 //!   deleted for ever.
@@ -455,11 +455,11 @@ impl Store {
         self.merge.rest_until = self.pause_between_steps();
     }
 
-    /// When the next step may begin: while there are requests, after a pause.
+    /// When the next step may begin: while there are requests, after a pause; unless it is this that they wait for.
     pub(super) fn pause_between_steps(&self) -> Option<Time> {
         let busy = !self.reads.is_empty()
             || self.now < self.last_write.after(self.pause().saturating_mul(4));
-        busy.then(|| self.now.after(self.pause()))
+        (busy && !self.writes_wait_for_pages()).then(|| self.now.after(self.pause()))
     }
 }
 

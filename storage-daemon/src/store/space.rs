@@ -5,6 +5,8 @@
 //! - Pages of a dropped replica are given back when no write to them can be in flight any more.
 //! - What was trimmed, merged, replaced or dropped is free when write-back has passed. Where pages are missed this begins at once, however busy the
 //!   store is; but again only after a pause that is longer than it took, as little may be gained each time, and clients need the disk.
+//! - A write that finds no page is told to come again while some are about to be free, and these go first then. That ends when none has come for
+//!   [`PATIENCE`]: a volume does not wait for ever (docs/protocol.md, "Full disks").
 
 use std::time::Duration;
 
@@ -31,6 +33,20 @@ const SECTORS_PER_WRITE: u32 = 2048;
 
 /// Shortest pause between two times that write-back begins because pages are missed.
 const MISSED_PAUSE: Duration = Duration::from_secs(1);
+/// Likewise while writes wait for them: the time that layers are merged for.
+const WAITED_PAUSE: Duration = Duration::from_millis(100);
+/// For so long writes are put off without a page coming free.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// Writes find no pages, and some are to come.
+#[derive(Clone, Copy)]
+struct Shortage {
+    /// From when on, and how many pages had been given back by then.
+    since: Time,
+    released: u64,
+    /// When the last such write came.
+    last: Time,
+}
 
 struct Deferred {
     after_batch: u64,
@@ -51,6 +67,7 @@ pub(super) struct SpaceState {
     missed_took: Duration,
     /// From when on later ones may.
     missed_from: Time,
+    shortage: Option<Shortage>,
     pub(super) shutdown_started: bool,
 }
 
@@ -243,6 +260,49 @@ impl Store {
             self.space.missed_took += self.now.since(since);
             self.space.missed_from = self.now.after(self.space.missed_took + MISSED_PAUSE);
         }
+    }
+
+    /// Whether pages may come free without anybody doing anything: layers are to be merged, or write-back to pass.
+    fn expects_pages(&self) -> bool {
+        let gives_back = self.log.last_release.min(self.log.last_fresh);
+        let front = self.log.batches.front();
+        self.log.open.releases
+            || front.is_some_and(|b| b.sequence <= gives_back)
+            || !self.space.deferred.is_empty()
+            || self
+                .index
+                .replicas
+                .iter()
+                .flatten()
+                .any(|r| !r.garbage.is_empty())
+    }
+
+    /// A write has found no page: what it is told.
+    pub(super) fn lack_pages(&mut self) -> StoreError {
+        if !self.expects_pages() {
+            self.space.shortage = None;
+            return StoreError::NoSpace;
+        }
+        let (now, released) = (self.now, self.allocator.released());
+        let lasts = |s: &Shortage| s.released == released && now.since(s.last) < PATIENCE;
+        let since = self.space.shortage.filter(lasts).map_or(now, |s| s.since);
+        self.space.shortage = Some(Shortage {
+            since,
+            released,
+            last: now,
+        });
+        if !self.writes_wait_for_pages() {
+            return StoreError::NoSpace;
+        }
+        self.space.missed_from = self.space.missed_from.min(now.after(WAITED_PAUSE));
+        StoreError::Busy
+    }
+
+    /// Whether a write was put off a moment ago because there was no page for it.
+    pub(super) fn writes_wait_for_pages(&self) -> bool {
+        self.space.shortage.is_some_and(|s| {
+            self.now.since(s.last) < MISSED_PAUSE && s.last.since(s.since) < PATIENCE
+        })
     }
 
     /// Gives pages back once every write that is in flight now is done.
