@@ -3,7 +3,7 @@
 //! | file | holds |
 //! |---|---|
 //! | `api` | requests, replies, events, commands |
-//! | `log`, `index`, `replica`, `chunks`, `tombstones`, `allocator`, `cache` | the parts in memory, without I/O |
+//! | `log`, `index`, `replica`, `chunks`, `holders`, `tombstones`, `allocator`, `cache` | the parts in memory, without I/O |
 //! | `writes`, `admission`, `removal`, `reads`, `resolve`, `listing`, `descriptors` | what requests do |
 //! | `layers`, `merge`, `merge_steps` | layers that are one: their names, and merging them |
 //! | `accounting` | what the head and each snapshot hold of the disk |
@@ -36,6 +36,7 @@ mod clones;
 mod descriptors;
 mod discard;
 mod flatten;
+mod holders;
 mod index;
 mod layers;
 mod listing;

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::api::{StoreCommand, StoreError, StoreReply, StoreRequest};
+use super::holders::LAYERS_MIN;
 use super::resolve::Resolved;
 use super::{Parked, READS_MAX, Store, Target};
 
@@ -72,6 +73,13 @@ impl Store {
             return Self::reply(out, p.tag, Err(StoreError::SnapshotGone));
         }
         read.snapshot = canonical;
+        if replica.layers.live.len() >= LAYERS_MIN
+            && !read.exact_layer
+            && let Some(replica) = self.index.by_slot_mut(slot)
+            && let Some(chunk) = replica.chunks.get_mut(range.chunk.0)
+        {
+            chunk.survey();
+        }
         if self.reads.len() >= READS_MAX {
             return Self::reply(out, p.tag, Err(StoreError::Busy));
         }

@@ -22,6 +22,7 @@ use smallvec::SmallVec;
 use super::chunks::Chunks;
 use super::clones::Base;
 use super::flatten::Flatten;
+use super::holders::{Holders, LAYERS_MIN};
 use super::index::PageKey;
 use super::tombstones::Tombstones;
 use crate::format::{PageBlock, ReplicaHeader, StoredState};
@@ -148,11 +149,14 @@ impl Layer {
         (self.pages.present | self.logged) & (1 << page) == 0 && self.tombstones.len() == 0
     }
 
-    /// Whether the layer has nothing of a page, not even a tombstone.
-    pub(super) fn is_blank(&self, page: u8) -> bool {
+    /// The blocks of a page that the layer may have something of, if only a tombstone: a bit for each.
+    pub(super) fn blocks_of(&self, page: u8) -> u16 {
         let first = u16::from(page) * BLOCKS_PER_PAGE as u16;
         let end = first + BLOCKS_PER_PAGE as u16;
-        self.occupied() & (1 << page) == 0 && self.tombstones.covered(first, end) == 0
+        if self.logged & (1 << page) != 0 || self.tombstones.covered(first, end) > 0 {
+            return u16::MAX;
+        }
+        self.pages.get(page).map_or(0, |home| home.blocks)
     }
 
     /// The pages with blocks, or with entries of the overlay: a bit for each.
@@ -187,6 +191,7 @@ pub(super) struct Chunk {
     pub(super) layers: SmallVec<[Layer; 1]>,
     /// The pages that each of them may have something of, a bit each. They lie side by side, as readers pass hundreds of layers.
     held: SmallVec<[u64; 1]>,
+    holders: Option<Box<Holders>>,
 }
 
 impl Chunk {
@@ -216,15 +221,36 @@ impl Chunk {
         &self.layers[self.places(first, last)]
     }
 
-    /// The place of the highest layer among these that may have something of a page.
+    /// The place of the highest layer among these that may have something of a block.
     #[inline]
-    pub(super) fn holder(&self, page: u8, places: &Range<usize>) -> Option<usize> {
-        let mut held = self.held[places.clone()].iter();
-        let at = held.rposition(|pages| *pages & (1 << page) != 0);
-        let at = at.map(|at| places.start + at);
+    pub(super) fn holder(&self, block: u16, places: &Range<usize>) -> Option<usize> {
+        let per_page = BLOCKS_PER_PAGE as u16;
+        let (page, bit) = ((block / per_page) as u8, 1 << (block % per_page));
+        let among = |start: usize, end: usize| {
+            let mut held = self.held.get(start..end)?.iter();
+            Some(start + held.rposition(|pages| *pages & (1 << page) != 0)?)
+        };
+        let at = match &self.holders {
+            None => among(places.start, places.end),
+            Some(holders) => among(places.start.max(holders.known), places.end)
+                .or_else(|| among(places.start, places.end.min(holders.end(block)))),
+        };
         let passed = at.map_or(places.start, |at| at + 1)..places.end;
-        debug_assert!(self.layers[passed].iter().all(|l| l.is_blank(page)));
+        debug_assert!(
+            self.layers[passed]
+                .iter()
+                .all(|l| l.blocks_of(page) & bit == 0)
+        );
         at
+    }
+
+    /// Somebody reads it: where it has many layers, finds out which has what.
+    pub(super) fn survey(&mut self) {
+        let below = self.layers.len().saturating_sub(1);
+        if below >= self.holders.as_ref().map_or(0, |h| h.known) + LAYERS_MIN {
+            let holders = Holders::of(&self.layers[..below], &self.held);
+            self.holders = Some(Box::new(holders));
+        }
     }
 
     /// The layers with numbers from `first` to `last`, each with the pages that it may have something of.
@@ -253,6 +279,7 @@ impl Chunk {
     /// Records that a version was applied in a layer, and that this may have something of these pages from now on.
     pub(super) fn note(&mut self, layer: u32, version: Version, pages: u64) -> &mut Layer {
         let at = self.place(layer);
+        self.holders.take_if(|holders| at < holders.known);
         self.held[at] |= pages;
         // Of one, nearly always: what is new goes to the highest.
         for layer in &mut self.layers[at..] {
@@ -282,6 +309,7 @@ impl Chunk {
         self.layers.retain(|l| keep(l));
         self.layers.shrink_to_fit();
         self.held = self.layers.iter().map(Layer::held).collect();
+        self.holders = None;
     }
 }
 
@@ -480,11 +508,46 @@ mod tests {
             for first in 0..=number {
                 let mut layers = model.range(first..=number).rev();
                 let holder = layers.find(|(_, noted)| noted.1 & (1 << page) != 0);
-                let found = chunk.holder(page, &chunk.places(first, number));
+                let found = chunk.holder(u16::from(page) * 16, &chunk.places(first, number));
                 let found = found.map(|at| chunk.layers[at].number);
                 assert_eq!(found, holder.map(|(number, _)| *number));
             }
         }
+    }
+
+    #[test]
+    fn a_reader_passes_many_layers_that_have_other_blocks_of_the_page() {
+        let mut chunk = Chunk::default();
+        let put = |chunk: &mut Chunk, layer, blocks| {
+            let home = Home {
+                physical: 0,
+                blocks,
+            };
+            chunk.note(layer, Version::ZERO, 1 << 3).pages.set(3, home);
+        };
+        // The layer in which the search for a block of that page begins, at or below a number.
+        let first = |chunk: &mut Chunk, block: u16, last| {
+            chunk.survey();
+            let at = chunk.holder(3 * 16 + block, &chunk.places(0, last));
+            at.map(|at| chunk.layers[at].number)
+        };
+        put(&mut chunk, 0, 0b111);
+        for layer in 1..=100 {
+            put(&mut chunk, 2 * layer, if layer == 20 { 0b10 } else { 0b1 });
+        }
+        chunk.note(202, Version::ZERO, 1);
+        let found = [0, 1, 2, 3].map(|block| first(&mut chunk, block, u32::MAX));
+        assert_eq!(found, [Some(200), Some(40), Some(0), None]);
+        assert_eq!(first(&mut chunk, 0, 51), Some(50));
+        // What a rebuild brings: to a layer that is there, and a new one between others.
+        put(&mut chunk, 60, 0b101);
+        assert_eq!(first(&mut chunk, 2, u32::MAX), Some(60));
+        put(&mut chunk, 7, 0b1000);
+        let found = [1, 3].map(|block| first(&mut chunk, block, u32::MAX));
+        assert_eq!(found, [Some(40), Some(7)]);
+        // And a write.
+        put(&mut chunk, 202, 0b10);
+        assert_eq!(first(&mut chunk, 1, u32::MAX), Some(202));
     }
 
     #[test]

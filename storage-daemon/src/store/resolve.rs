@@ -7,7 +7,7 @@
 //!   counts as its layer's, that is above what lower layers have. So it does not matter how far merging is.
 //! - The search goes from the highest layer down, and ends where no lower one can have anything newer than what was found (`Layer::highest`).
 //! - A layer that has nothing of the page costs a look at one bitmap, beside those of its neighbours. One that has only other blocks of
-//!   it costs no look at a sector either: hundreds of snapshots may each have a few blocks of the same page.
+//!   it costs no look at a sector either: hundreds of snapshots may each have a few blocks of the same page. Where there are so many, readers pass them at once (`holders`).
 
 use ashlar_proto::ids::{BLOCK_SIZE, BLOCKS_PER_PAGE, PAGE_SIZE, Version};
 use ashlar_proto::wire::{self, BlockState};
@@ -263,7 +263,7 @@ impl Store {
         // An erasure that is in flight hides a newer block: wait for it as well.
         let mut batch = 0;
         let mut left = chunk.places(floor, key.layer);
-        while let Some(place) = chunk.holder(page, &left) {
+        while let Some(place) = chunk.holder(key.block, &left) {
             left.end = place;
             self.looks += 1;
             let layer = &chunk.layers[place];
