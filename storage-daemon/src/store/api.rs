@@ -65,6 +65,8 @@ pub struct StoreConfig {
     pub batch_bytes_max: usize,
     /// Log bytes that one write-back burst frees at most.
     pub write_back_burst_bytes: u64,
+    /// Writes of write-back between two syncs, where a sync takes the longer the more was written.
+    pub write_back_stride_min: u32,
     /// Write back when the log is used beyond this percentage.
     pub write_back_percent: u8,
     /// Write back what the log holds after this long without writes.
@@ -88,6 +90,7 @@ impl Default for StoreConfig {
             batches_in_flight_max: 8,
             batch_bytes_max: 1 << 20,
             write_back_burst_bytes: 32 << 20,
+            write_back_stride_min: 64,
             write_back_percent: 50,
             idle_write_back: Duration::from_millis(2000),
             marker_delay: Duration::from_millis(20),

@@ -67,8 +67,11 @@ impl Store {
         }
         if burst.stage == Stage::Write {
             self.issue_writes(&mut burst, out);
-            if burst.outstanding == 0 {
-                burst.stage = Stage::Settle;
+            match (burst.outstanding, burst.writes.is_empty()) {
+                (0, true) => burst.stage = Stage::Settle,
+                // The stride is over.
+                (0, false) => self.sync.want_any(),
+                _ => {}
             }
         }
         let again = burst.stage == Stage::Settle && self.log.completed >= burst.wait;
@@ -458,11 +461,10 @@ impl Store {
     fn issue_writes(&mut self, burst: &mut Burst, out: &mut Vec<StoreCommand>) {
         let most = self.writes_in_flight_max();
         while burst.outstanding < most {
-            let Some((offset, data)) = burst.writes.pop_front() else {
-                // Page by page, as the device takes them: the thread has others to serve.
-                if self.build_more(burst) {
-                    continue;
-                }
+            // Page by page, as the device takes them: the thread has others to serve.
+            while burst.writes.is_empty() && self.build_more(burst) {}
+            let may = !burst.writes.is_empty() && self.stride.take();
+            let Some((offset, data)) = may.then(|| burst.writes.pop_front()).flatten() else {
                 return;
             };
             burst.outstanding += 1;

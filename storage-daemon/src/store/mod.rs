@@ -11,7 +11,7 @@
 //! | `sectors`, `retries` | requests that wait for page metadata; reads that failed and are tried again |
 //! | `sync` | flushes, grouped fdatasync, the superblock |
 //! | `staging` | whole pages, written before they are logged |
-//! | `writeback`, `burst`, `plans` | from the log to the home pages |
+//! | `writeback`, `burst`, `plans`, `stride` | from the log to the home pages |
 //! | `recovery`, `recovery_slots`, `recovery_log`, `replay` | opening a disk |
 //! | `space` | high-water mark, pages given back later |
 //! | `shutdown` | the two ends: closed cleanly, and poisoned |
@@ -58,6 +58,7 @@ mod sectors;
 mod shutdown;
 mod space;
 mod staging;
+mod stride;
 mod sync;
 #[cfg(test)]
 mod tests;
@@ -157,6 +158,7 @@ pub struct Store {
     sync: SyncState,
     admin: descriptors::AdminState,
     burst: writeback::BurstState,
+    stride: stride::Stride,
     space: space::SpaceState,
     discard: discard::DiscardState,
     merge: merge::MergeState,
@@ -211,6 +213,7 @@ impl Store {
             sync: SyncState::default(),
             admin: descriptors::AdminState::default(),
             burst: writeback::BurstState::default(),
+            stride: stride::Stride::new(config.write_back_stride_min),
             space: space::SpaceState::new(now),
             discard: discard::DiscardState::default(),
             merge: merge::MergeState::default(),

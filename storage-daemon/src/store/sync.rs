@@ -72,6 +72,13 @@ impl SyncState {
         .collect()
     }
 
+    /// Sees to it that a sync ends, whatever it covers.
+    pub(super) fn want_any(&mut self) {
+        if !self.in_flight && self.waiting.is_empty() {
+            self.waiting.push(SyncAction::Marker);
+        }
+    }
+
     pub(super) fn idle(&self) -> bool {
         !self.in_flight && self.waiting.is_empty() && !self.superblock_busy
     }
@@ -143,12 +150,14 @@ impl Store {
         self.sync.dirty = false;
         self.sync.covers = self.log.completed;
         self.sync.count += 1;
+        self.stride.sync_begins(self.now);
         let token = self.token(Target::Sync);
         out.push(StoreCommand::Disk(DiskCommand::Sync { token }));
     }
 
     pub(super) fn on_synced(&mut self, out: &mut Vec<StoreCommand>) {
         self.sync.in_flight = false;
+        self.stride.sync_ends(self.now);
         self.log.synced(self.sync.covers);
         for action in std::mem::take(&mut self.sync.current) {
             self.run_sync_action(action, out);

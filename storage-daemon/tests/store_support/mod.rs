@@ -283,6 +283,7 @@ pub fn config() -> StoreConfig {
         cache_bytes: 1 << 20,
         batches_in_flight_max: 3,
         write_back_burst_bytes: 64 << 10,
+        write_back_stride_min: 3,
         write_back_percent: 30,
         // A few completions: most discards meet other work.
         discard_after: Some(std::time::Duration::from_micros(50)),

@@ -1,0 +1,98 @@
+//! How much write-back writes between two syncs.
+//!
+//! A sync takes as long as the device needs for all that its cache holds, and some devices answer nobody meanwhile: after the thousands of scattered
+//! writes of a burst, a client's flush would wait for a tenth of a second. So write-back goes in strides, with a sync after each. On other devices a
+//! sync costs the same whatever was written, and many of them would only slow write-back down: there strides become as long as bursts.
+//!
+//! Invariants:
+//! - Between the ends of two syncs write-back begins at most one stride of writes, whoever asked for these syncs.
+//! - Nothing that is durable depends on it.
+
+use std::time::Duration;
+
+use ashlar_platform::clock::Time;
+
+/// Most writes of a stride.
+const WRITES_MAX: u32 = 4096;
+/// The sync after a stride may take so many times as long as the quickest of all; else the next stride is shorter.
+const SLOWER_MAX: u32 = 8;
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Stride {
+    writes_min: u32,
+    writes: u32,
+    /// Of the one under way.
+    left: u32,
+    quickest: Duration,
+    /// When the sync in flight began, and whether a whole stride lies before it.
+    sync: (Time, bool),
+}
+
+impl Stride {
+    pub(super) fn new(writes_min: u32) -> Self {
+        let writes_min = writes_min.clamp(1, WRITES_MAX);
+        Self {
+            writes_min,
+            writes: writes_min,
+            left: writes_min,
+            quickest: Duration::MAX,
+            sync: (Time(0), false),
+        }
+    }
+
+    /// Counts a write, unless a sync has to end first.
+    pub(super) fn take(&mut self) -> bool {
+        let may = self.left > 0;
+        self.left -= u32::from(may);
+        may
+    }
+
+    pub(super) fn sync_begins(&mut self, now: Time) {
+        self.sync = (now, self.left == 0);
+    }
+
+    pub(super) fn sync_ends(&mut self, now: Time) {
+        let (began, is_whole) = self.sync;
+        let took = now.since(began);
+        // The first says nothing: it is the quickest.
+        if is_whole && self.quickest != Duration::MAX {
+            let next = match took > self.quickest.saturating_mul(SLOWER_MAX) {
+                true => self.writes / 2,
+                false => self.writes + self.writes.div_ceil(4),
+            };
+            self.writes = next.clamp(self.writes_min, WRITES_MAX);
+        }
+        self.quickest = self.quickest.min(took);
+        self.left = self.writes;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The writes of the last twenty of many strides, where a sync takes so many microseconds: by itself, and for each write.
+    fn settled(itself: u64, each: u64) -> Vec<u64> {
+        let mut stride = Stride::new(64);
+        let sync = |stride: &mut Stride, writes| {
+            stride.sync_begins(Time(0));
+            stride.sync_ends(Time(1000 * (itself + each * writes)));
+            writes
+        };
+        sync(&mut stride, 1);
+        let strides = (0..100).map(|_| {
+            let writes = (0..).take_while(|_| stride.take()).count() as u64;
+            sync(&mut stride, writes)
+        });
+        strides.skip(80).collect()
+    }
+
+    #[test]
+    fn strides_are_as_short_as_the_device_makes_worthwhile() {
+        assert_eq!(settled(100, 15), [64; 20], "a cache that is slow to empty");
+        assert_eq!(settled(1000, 0), [4096; 20], "no cache");
+        let dear = settled(3000, 20);
+        assert!(dear.iter().all(|n| (500..1400).contains(n)), "{dear:?}");
+    }
+}
