@@ -6,8 +6,6 @@
 //!   many and afterwards: what it does of that one then counts, held against what it did of it before. What is compared is of the same round.
 //! - Between any two of many snapshots every chunk is written to, as in a volume that is in use: each chunk has a layer for each of them.
 
-use std::fs::File;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -45,7 +43,8 @@ const MANY: u64 = 500;
 const BLOCK_STEP: u64 = 37;
 /// Pause between snapshots under load.
 const PAUSE: Duration = Duration::from_millis(60);
-/// Snapshots under load after which it ends until they are gone. Small writes after each take a page apiece, faster than pages come free beside them.
+/// Snapshots under load after which it ends until they are gone. Small writes after each take a page apiece, faster than pages come free beside them:
+/// in the end they would wait for space, and with them each snapshot.
 const IN_A_ROW: usize = 40;
 const GONE_LIMIT: Duration = Duration::from_secs(120);
 
@@ -92,9 +91,6 @@ impl Size {
 pub struct Report {
     /// Milliseconds of CreateSnapshots under load, ascending: of a volume of 1 TiB and one of 1 GiB.
     create_ms: [Vec<f64>; 2],
-    /// Milliseconds of one write and fdatasync of a file beside that load, ascending: what the disk itself takes for the least that a snapshot
-    /// needs, which is two of them in turn (reservation and flush, then the commit), the second one while writes are held.
-    sync_ms: [Vec<f64>; 2],
     /// Milliseconds of CreateVolume from a snapshot, ascending.
     clone_ms: Vec<f64>,
     /// IOPS of each round: before and after a snapshot.
@@ -193,9 +189,7 @@ impl Report {
             format!("{name:<34} {}\n", shown.join(", "))
         };
         times("snapshot of 1 TiB (ms)", &self.create_ms[0])
-            + &times("  the disk: one fdatasync meanwhile", &self.sync_ms[0])
             + &times("snapshot of 1 GiB (ms)", &self.create_ms[1])
-            + &times("  the disk: one fdatasync meanwhile", &self.sync_ms[1])
             + &times("clone of 100 GiB (ms)", &self.clone_ms)
             + &rates("writes, before > after (IOPS)", &self.writes)
             + &rates("reads, before > after (IOPS)", &self.reads)
@@ -266,7 +260,7 @@ pub fn measure(size: &Size, work: &Path) -> Result<Report> {
         println!("  snapshots of {} GiB", bytes / GIB);
         let volume = bench.volume(sockets.path(), name, *bytes)?;
         bench.fill(&volume)?;
-        (report.create_ms[index], report.sync_ms[index]) = bench.under_load(&volume)?;
+        report.create_ms[index] = bench.under_load(&volume)?;
         // With it goes what its snapshots left: nobody has to wait until that is merged.
         drop(volume);
         bench.cluster.ashlar(&["volume", "delete", name, "--yes"])?;
@@ -401,21 +395,16 @@ impl Bench<'_> {
         anyhow::bail!("deleted snapshots are still there after {GONE_LIMIT:?}")
     }
 
-    /// Snapshots of a volume that is written at depth 32; their times, and those of syncs of a file in between, ascending.
-    fn under_load(&mut self, volume: &Volume) -> Result<(Vec<f64>, Vec<f64>)> {
+    /// Snapshots of a volume that is written at depth 32; their times, ascending.
+    fn under_load(&mut self, volume: &Volume) -> Result<Vec<f64>> {
         let load = Self::options(&volume.target, "randwrite", &Self::load(volume, 3600));
-        let probe = File::create(self.work.join("probe"))?;
-        let (mut times, mut syncs) = (Vec::new(), Vec::new());
+        let mut times = Vec::new();
         while times.len() < self.size.snapshots {
             self.wait_gone()?;
             quiet::wait(self.work);
             let mut fio = Running::start(self.work, "load", &load)?;
             std::thread::sleep(Duration::from_secs(1));
             for _ in 0..IN_A_ROW.min(self.size.snapshots - times.len()) {
-                let began = Instant::now();
-                probe.write_all_at(&[0x5a; 4096], 0)?;
-                probe.sync_data()?;
-                syncs.push(began.elapsed().as_secs_f64() * 1e3);
                 let (id, took) = self.snapshot(&volume.id)?;
                 times.push(took);
                 self.delete(vec![id])?;
@@ -424,8 +413,7 @@ impl Bench<'_> {
             }
         }
         times.sort_by(f64::total_cmp);
-        syncs.sort_by(f64::total_cmp);
-        Ok((times, syncs))
+        Ok(times)
     }
 
     fn rest(&self) {
