@@ -99,6 +99,25 @@ fn begin_write_back(h: &mut Harness) {
 }
 
 #[test]
+fn write_back_syncs_as_it_goes_and_rests_after_a_flush() {
+    let (mut h, _) = fresh(6 << 20, 1 << 20);
+    for page in 0..6 {
+        h.call(write(0, page * 16, 1, v(1))).unwrap();
+    }
+    pass_idle_time(&mut h);
+    h.flush(Version::ZERO, Version::ZERO);
+    let before = h.store.stats();
+    assert_eq!(before.write_backs, 0, "it rests");
+    let deadline = h.store.next_deadline().unwrap();
+    assert!(deadline <= h.now.after(Duration::from_millis(15)));
+    h.call(write(1, 0, 1, v(2))).unwrap();
+    let after = h.store.stats();
+    assert_eq!(after.write_backs, 1);
+    // One or two between its strides, one before the new tail and one after.
+    assert!(after.syncs - before.syncs >= 3, "{after:?}");
+}
+
+#[test]
 fn a_full_disk_takes_blocks_again_that_are_on_their_way_home() {
     let (mut h, geometry) = fresh(3 << 20, 1 << 20);
     for page in 0..geometry.page_count {

@@ -12,6 +12,7 @@
 //! - The overlay hides a page until the burst is finished.
 //! - What cannot be read, of the log or of page metadata, is bad from then on: only after it was tried again later (`retries`).
 
+use ashlar_platform::clock::Time;
 use ashlar_platform::disk::{DiskCommand, Persistence};
 use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{BLOCK_SIZE, BLOCKS_PER_PAGE, ChunkIndex, SnapshotNumber, Version};
@@ -65,7 +66,7 @@ impl Store {
             }
             _ => {}
         }
-        if burst.stage == Stage::Write {
+        if burst.stage == Stage::Write && self.rests_until().is_none() {
             self.issue_writes(&mut burst, out);
             match (burst.outstanding, burst.writes.is_empty()) {
                 (0, true) => burst.stage = Stage::Settle,
@@ -79,6 +80,12 @@ impl Store {
         if again {
             self.pump_burst(out);
         }
+    }
+
+    /// Until when write-back writes nothing (`stride`): not while anybody waits for it.
+    pub(super) fn rests_until(&self) -> Option<Time> {
+        let is_awaited = !self.queue.is_empty() || !self.admin.is_idle() || !self.is_ready();
+        self.stride.rests_until(self.now).filter(|_| !is_awaited)
     }
 
     pub(super) fn burst_synced(&mut self, out: &mut Vec<StoreCommand>) {

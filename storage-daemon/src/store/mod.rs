@@ -280,6 +280,7 @@ impl Store {
         let flatten = self.flattening.deadline(self.now);
         [
             idle,
+            self.rests_until().filter(|_| !self.burst.is_idle()),
             self.marker_deadline,
             self.discard.age_at,
             merge,

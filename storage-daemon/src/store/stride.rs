@@ -6,6 +6,8 @@
 //!
 //! Invariants:
 //! - Between the ends of two syncs write-back begins at most one stride of writes, whoever asked for these syncs.
+//! - A flush after which nobody writes is followed by a short rest: its client holds its writes for a snapshot, and waits for the syncs of others, who
+//!   may use the same device. There is no second rest without a write in between.
 //! - Nothing that is durable depends on it.
 
 use std::time::Duration;
@@ -16,6 +18,8 @@ use ashlar_platform::clock::Time;
 const WRITES_MAX: u32 = 4096;
 /// The sync after a stride may take so many times as long as the quickest of all; else the next stride is shorter.
 const SLOWER_MAX: u32 = 8;
+/// Longest rest after a flush.
+const REST: Duration = Duration::from_millis(15);
 
 /// See the module.
 #[derive(Debug)]
@@ -27,6 +31,8 @@ pub(super) struct Stride {
     quickest: Duration,
     /// When the sync in flight began, and whether a whole stride lies before it.
     sync: (Time, bool),
+    /// The end of the rest, from the first flush after the last write on.
+    rest_until: Option<Time>,
 }
 
 impl Stride {
@@ -38,6 +44,7 @@ impl Stride {
             left: writes_min,
             quickest: Duration::MAX,
             sync: (Time(0), false),
+            rest_until: None,
         }
     }
 
@@ -46,6 +53,19 @@ impl Stride {
         let may = self.left > 0;
         self.left -= u32::from(may);
         may
+    }
+
+    pub(super) fn client_flushes(&mut self, now: Time) {
+        self.rest_until.get_or_insert(now.after(REST));
+    }
+
+    pub(super) fn client_writes(&mut self) {
+        self.rest_until = None;
+    }
+
+    /// When the rest ends, if there is one now.
+    pub(super) fn rests_until(&self, now: Time) -> Option<Time> {
+        self.rest_until.filter(|at| now < *at)
     }
 
     pub(super) fn sync_begins(&mut self, now: Time) {

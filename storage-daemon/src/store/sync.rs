@@ -101,6 +101,7 @@ impl Store {
             replica.watermark_dirty = true;
         }
         replica.forget_below = forget_below.min(replica.watermark);
+        self.stride.client_flushes(self.now);
         if planted(PlantedBug::FlushWithoutSync) {
             return Self::reply(out, tag, Ok(StoreReply::Done));
         }
