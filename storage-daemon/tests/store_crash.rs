@@ -55,6 +55,12 @@ impl Model {
     /// Takes what the store answered.
     fn collect(&mut self, h: &mut Harness) {
         for (tag, result) in std::mem::take(&mut h.replies) {
+            // Pages that a newer block has overtaken go through the log. A tight one, as no disk in use has, may be too small for that.
+            if result == Err(StoreError::Invalid("larger than this disk's log allows")) {
+                assert!(h.store.stats().log_bytes < 512 << 10);
+                self.pending.remove(&tag);
+                continue;
+            }
             result.unwrap();
             if let Some(op) = self.pending.remove(&tag) {
                 self.answered.push(op);

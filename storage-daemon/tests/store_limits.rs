@@ -104,13 +104,14 @@ fn write_back_syncs_as_it_goes_and_rests_after_a_flush() {
     for page in 0..6 {
         h.call(write(0, page * 16, 1, v(1))).unwrap();
     }
-    pass_idle_time(&mut h);
+    begin_write_back(&mut h);
+    h.request(write(1, 0, 1, v(2)));
     h.flush(Version::ZERO, Version::ZERO);
     let before = h.store.stats();
     assert_eq!(before.write_backs, 0, "it rests");
     let deadline = h.store.next_deadline().unwrap();
     assert!(deadline <= h.now.after(Duration::from_millis(15)));
-    h.call(write(1, 0, 1, v(2))).unwrap();
+    h.call(write(1, 0, 1, v(3))).unwrap();
     let after = h.store.stats();
     assert_eq!(after.write_backs, 1);
     // One or two between its strides, one before the new tail and one after.
