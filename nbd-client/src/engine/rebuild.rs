@@ -397,10 +397,9 @@ impl Session {
     /// Whether metadata may just be making a target in sync, in a group of any of these members. If all of them lost power it has what they had before:
     /// also a write that nobody was told of, and that may fail when they are sent it again.
     pub(super) fn is_promoting(&self, members: PeerSet) -> bool {
-        let promoting = |m: &Member| m.target.phase == TargetPhase::Promoting;
-        let groups = self.groups.iter();
-        let mut groups = groups.filter(|g| g.in_sync.intersects(members));
-        matches!(self.change, Change::Asked(_)) && groups.any(|g| g.members.iter().any(promoting))
+        let groups = 0..self.groups.len();
+        let mut groups = groups.filter(|g| self.groups[*g].in_sync.intersects(members));
+        matches!(self.change, Change::Asked(_)) && groups.any(|g| self.awaits_promotion(g))
     }
 
     /// Whether a target of a group has all that it is to pull, and only waits for metadata.
