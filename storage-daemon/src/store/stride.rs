@@ -5,7 +5,8 @@
 //! sync costs the same whatever was written, and many of them would only slow write-back down: there strides become as long as bursts.
 //!
 //! Invariants:
-//! - Between the ends of two syncs write-back begins at most one stride of writes, whoever asked for these syncs.
+//! - Between the ends of two syncs write-back begins at most one stride of writes, whoever asked for these syncs. Pages that clients write meanwhile fill
+//!   the same cache, and make it shorter; its first writes begin with the end of the sync, whatever they do.
 //! - A flush after which nobody writes is followed by a short rest: its client holds its writes for a snapshot, and waits for the syncs of others, who
 //!   may use the same device. There is no second rest without a write in between.
 //! - Nothing that is durable depends on it.
@@ -18,6 +19,8 @@ use ashlar_platform::clock::Time;
 const WRITES_MAX: u32 = 4096;
 /// The sync after a stride may take so many times as long as the quickest of all; else the next stride is shorter.
 const SLOWER_MAX: u32 = 8;
+/// A sync takes as long for a whole page as for so many scattered blocks.
+const WRITES_PER_PAGE: u32 = 4;
 /// Longest rest after a flush.
 const REST: Duration = Duration::from_millis(15);
 
@@ -59,8 +62,10 @@ impl Stride {
         self.rest_until.get_or_insert(now.after(REST));
     }
 
-    pub(super) fn client_writes(&mut self) {
+    /// A client has written, among it so many whole pages that did not go through the log.
+    pub(super) fn client_writes(&mut self, pages: u32) {
         self.rest_until = None;
+        self.left = self.left.saturating_sub(pages * WRITES_PER_PAGE);
     }
 
     /// When the rest ends, if there is one now.
@@ -106,6 +111,13 @@ mod tests {
             sync(&mut stride, writes)
         });
         strides.skip(80).collect()
+    }
+
+    #[test]
+    fn pages_of_clients_make_a_stride_shorter() {
+        let mut stride = Stride::new(64);
+        stride.client_writes(10);
+        assert_eq!((0..).take_while(|_| stride.take()).count(), 24);
     }
 
     #[test]
