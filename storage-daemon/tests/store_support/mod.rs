@@ -98,10 +98,6 @@ impl TestDisk {
         !self.in_flight.is_empty()
     }
 
-    fn bytes_of(data: &[Bytes]) -> Vec<u8> {
-        data.concat()
-    }
-
     /// Completes one command, which is chosen at random.
     pub fn complete(&mut self, rng: &mut Rng) -> DiskCompletion {
         let at = rng.below(self.in_flight.len() as u64) as usize;
@@ -136,7 +132,7 @@ impl TestDisk {
                 data,
                 until,
             } => {
-                let bytes = Self::bytes_of(&data);
+                let bytes = data.concat();
                 assert!(offset % 512 == 0 && bytes.len() % 512 == 0, "aligned");
                 if self.fail_writes {
                     let result = Err(io::Error::from_raw_os_error(5));
@@ -234,7 +230,7 @@ impl TestDisk {
         let mut kept = Vec::new();
         let completed = self.volatile.iter().filter(|_| volatile).cloned();
         let flying = self.in_flight.iter().filter_map(|(c, _)| match c {
-            DiskCommand::Write { offset, data, .. } => Some((*offset, Self::bytes_of(data))),
+            DiskCommand::Write { offset, data, .. } => Some((*offset, data.concat())),
             DiskCommand::Discard { offset, length, .. } => {
                 Some((*offset, vec![DISCARDED; *length as usize]))
             }
