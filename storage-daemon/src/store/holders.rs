@@ -5,14 +5,13 @@
 //!   that is where writes go.
 //! - No layer that it knows, above the one that it names for a block, has anything of that block.
 
-use ashlar_proto::ids::{BLOCKS_PER_CHUNK, BLOCKS_PER_PAGE};
+use ashlar_proto::ids::BLOCKS_PER_CHUNK;
 
 use super::replica::Layer;
+use super::staging::PAGE;
 
 /// With fewer layers, which it does not know, it is not made (anew): it takes the memory of sixteen.
 pub(super) const LAYERS_MIN: usize = 64;
-
-const PAGE: usize = BLOCKS_PER_PAGE as usize;
 
 /// See the module.
 #[derive(Clone, Debug)]
