@@ -470,8 +470,10 @@ impl Store {
         while burst.outstanding < most {
             // Page by page, as the device takes them: the thread has others to serve.
             while burst.writes.is_empty() && self.build_more(burst) {}
-            let may = !burst.writes.is_empty() && self.stride.take();
-            let Some((offset, data)) = may.then(|| burst.writes.pop_front()).flatten() else {
+            if burst.writes.is_empty() || !self.stride.take() {
+                return;
+            }
+            let Some((offset, data)) = burst.writes.pop_front() else {
                 return;
             };
             burst.outstanding += 1;

@@ -11,7 +11,8 @@
 
 use ashlar_platform::disk::{DiskCommand, Persistence};
 use ashlar_proto::ids::{
-    BLOCK_SIZE, BLOCKS_PER_PAGE, BlockRange, ChunkIndex, PAGE_SIZE, Version, VolumeId,
+    BLOCK_SIZE, BLOCKS_PER_PAGE, BlockRange, ChunkIndex, PAGE_SIZE, SnapshotNumber, Version,
+    VolumeId,
 };
 use ashlar_proto::wire::{self, BlockState};
 use bytes::Bytes;
@@ -19,7 +20,7 @@ use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use super::api::{PullBlock, StoreCommand, StoreError, StoreRequest};
-use super::index::BlockKey;
+use super::index::{BlockKey, PageKey};
 use super::removal::check_pull;
 use super::writes::{check_write, slice_payload};
 use super::{Parked, Store, Target};
@@ -239,7 +240,7 @@ impl Store {
         }
     }
 
-    /// A staged page takes effect.
+    /// A staged page of a merge takes effect.
     pub(super) fn append_staged(
         &mut self,
         slot: u32,
@@ -251,49 +252,52 @@ impl Store {
         self.log.open.fresh = true;
         self.last_write = self.now;
         let page = &blocks[staged.at..staged.at + PAGE];
-        let mut checksums = [0; PAGE];
-        for (checksum, block) in checksums.iter_mut().zip(page) {
-            *checksum = block.checksum;
-        }
-        let record = Record {
-            replica: number,
-            range: BlockRange {
-                chunk,
-                first: page[0].block,
-                count: BLOCKS_PER_PAGE as u16,
-            },
-            layer: page[0].snapshot,
-            version: staged.version,
-            kind: RecordKind::Redirect {
-                physical: staged.physical,
-                checksums,
-            },
-        };
-        self.push_redirect(slot, record);
+        let checksums = std::array::from_fn(|block| page[block].checksum);
+        self.append_redirect(slot, number, (chunk, page[0].snapshot), staged, checksums);
     }
 
     /// The record of a page in a fresh place takes effect.
-    pub(super) fn push_redirect(&mut self, slot: u32, record: Record) {
-        if let RecordKind::Redirect {
+    pub(super) fn append_redirect(
+        &mut self,
+        slot: u32,
+        number: u64,
+        (chunk, layer): (ChunkIndex, SnapshotNumber),
+        staged: &Staged,
+        checksums: [u32; PAGE],
+    ) {
+        let Staged {
+            page,
+            version,
             physical,
-            checksums,
-        } = &record.kind
-        {
-            let key = BlockKey {
-                slot,
-                chunk: record.range.chunk.0,
-                layer: record.layer.0,
-                block: record.range.first,
-            };
-            let origin = (self.log.next_sequence, record.version);
-            let allocator = &mut self.allocator;
-            let had_place =
-                self.index
-                    .apply_redirect(key.page(), origin, *physical, checksums, allocator);
-            self.log.open.releases |= had_place;
-            self.stats.redirected_pages += 1;
-        }
-        self.log.push(record);
+            ..
+        } = *staged;
+        let key = PageKey {
+            slot,
+            chunk: chunk.0,
+            layer: layer.0,
+            page,
+        };
+        let origin = (self.log.next_sequence, version);
+        let allocator = &mut self.allocator;
+        let had_place = self
+            .index
+            .apply_redirect(key, origin, physical, &checksums, allocator);
+        self.log.open.releases |= had_place;
+        self.stats.redirected_pages += 1;
+        self.log.push(Record {
+            replica: number,
+            range: BlockRange {
+                chunk,
+                first: key.block(0).block,
+                count: BLOCKS_PER_PAGE as u16,
+            },
+            layer,
+            version,
+            kind: RecordKind::Redirect {
+                physical,
+                checksums,
+            },
+        });
     }
 
     /// Gives back staged pages that no record names.
@@ -320,8 +324,6 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_proto::ids::SnapshotNumber;
-
     use super::*;
 
     /// Blocks with these versions, from a place on.

@@ -392,7 +392,9 @@ impl Store {
         let mut at = 0;
         while at < accepted.len() {
             if let Some(page) = pages.next_if(|page| page.at == at) {
-                self.append_redirect(slot, number, write, at as u16, page.physical);
+                let checksums = std::array::from_fn(|block| write.checksums[at + block]);
+                let place = (write.range.chunk, write.snapshot);
+                self.append_redirect(slot, number, place, page, checksums);
                 at += BLOCKS_PER_PAGE as usize;
                 continue;
             }
@@ -438,26 +440,6 @@ impl Store {
             version: write.version,
             kind: RecordKind::Data(Checksums::from_slice(checksums)),
         });
-    }
-
-    fn append_redirect(&mut self, slot: u32, number: u64, w: &wire::Write, at: u16, physical: u32) {
-        let mut checksums = [0; BLOCKS_PER_PAGE as usize];
-        checksums.copy_from_slice(&w.checksums[usize::from(at)..][..BLOCKS_PER_PAGE as usize]);
-        let record = Record {
-            replica: number,
-            range: BlockRange {
-                chunk: w.range.chunk,
-                first: w.range.first + at,
-                count: BLOCKS_PER_PAGE as u16,
-            },
-            layer: w.snapshot,
-            version: w.version,
-            kind: RecordKind::Redirect {
-                physical,
-                checksums,
-            },
-        };
-        self.push_redirect(slot, record);
     }
 
     /// Answers when a batch is complete (0: now).
