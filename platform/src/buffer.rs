@@ -7,12 +7,16 @@
 //! - A buffer has one owner until `freeze`, and is immutable after it.
 //! - Large buffers are mappings of their own. From the heap they would leave holes where small things settle that live for long, so that the
 //!   next ones find no room: a storage daemon grew by 350 MiB within a minute of write-back.
+//! - A pool for a disk cuts its large buffers from huge pages, so that each is one piece of physical memory. A device takes a request in so many pieces:
+//!   of 4 KiB each, one request of 1 MiB fills the queue of a virtual disk, which then reads at a quarter of its speed. Each buffer is unmapped
+//!   by itself all the same; the kernel takes that part of a huge page back with the rest of it, or when memory runs short.
 //! - A pool keeps at most its bound of idle bytes; the rest goes back to the allocator, first of the size that it has most of: so
 //!   what was needed once does not take the room of what is needed now.
 #![expect(unsafe_code, reason = "aligned allocation")]
 
 use std::alloc::{self, Layout};
 use std::fmt;
+use std::mem::ManuallyDrop;
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -30,6 +34,8 @@ const CLASSES: usize = 21;
 
 /// Buffers from this size on are mapped, not allocated.
 const MAPPED_MIN: usize = 64 * 1024;
+/// A transparent huge page, where pages have [`ALIGNMENT`] bytes.
+const HUGE_PAGE: usize = 2 * 1024 * 1024;
 
 /// Memory of `ALIGNMENT`-aligned, fully initialised bytes.
 struct Block {
@@ -86,13 +92,70 @@ impl Block {
     }
 }
 
+/// Gives pages of a mapping back to the kernel.
+///
+/// # Safety
+/// Nobody refers to them any more.
+unsafe fn unmap(start: NonNull<u8>, length: usize) {
+    if length > 0 {
+        // SAFETY: as the caller promises.
+        let result = unsafe { libc::munmap(start.as_ptr().cast(), length) };
+        debug_assert_eq!(result, 0);
+    }
+}
+
+/// Mapped memory that begins with a huge page, as far as no block was cut from it yet.
+struct HugePages {
+    start: NonNull<u8>,
+    left: usize,
+}
+
+// SAFETY: it owns its memory exclusively, and never touches it.
+unsafe impl Send for HugePages {}
+
+impl HugePages {
+    /// So many as hold `capacity` bytes. Where the kernel has none, or is told not to give any, they are common pages.
+    fn map(capacity: usize) -> Self {
+        let left = capacity.next_multiple_of(HUGE_PAGE);
+        let mapped = ManuallyDrop::new(Block::map(Block::layout(left + HUGE_PAGE)));
+        let address = mapped.start.addr().get();
+        let before = address.next_multiple_of(HUGE_PAGE) - address;
+        // SAFETY: `before` is less than a huge page, so that all three parts lie within the mapping, which nobody else knows.
+        unsafe {
+            let start = mapped.start.add(before);
+            unmap(mapped.start, before);
+            unmap(start.add(left), HUGE_PAGE - before);
+            libc::madvise(start.as_ptr().cast(), left, libc::MADV_HUGEPAGE);
+            Self { start, left }
+        }
+    }
+
+    /// A block of at least [`MAPPED_MIN`] bytes; of new pages if too little is left.
+    fn cut(&mut self, capacity: usize) -> Block {
+        debug_assert!(capacity >= MAPPED_MIN);
+        if capacity > self.left {
+            *self = Self::map(capacity);
+        }
+        let start = self.start;
+        // SAFETY: so much is left.
+        self.start = unsafe { start.add(capacity) };
+        self.left -= capacity;
+        Block { start, capacity }
+    }
+}
+
+impl Drop for HugePages {
+    fn drop(&mut self) {
+        // SAFETY: no block has any of what is left.
+        unsafe { unmap(self.start, self.left) }
+    }
+}
+
 impl Drop for Block {
     fn drop(&mut self) {
         if self.capacity >= MAPPED_MIN {
-            // SAFETY: mapped in `map` with this length, and owned by this Block alone.
-            let result = unsafe { libc::munmap(self.start.as_ptr().cast(), self.capacity) };
-            debug_assert_eq!(result, 0);
-            return;
+            // SAFETY: these pages were mapped, and are owned by this Block alone.
+            return unsafe { unmap(self.start, self.capacity) };
         }
         // SAFETY: allocated in `allocate` with the same layout and owned by this Block alone.
         unsafe { alloc::dealloc(self.start.as_ptr(), Self::layout(self.capacity)) }
@@ -263,6 +326,8 @@ struct Shared {
 struct Idle {
     classes: [Vec<Block>; CLASSES],
     bytes: usize,
+    /// Where large buffers come from, in a pool for a disk.
+    huge: Option<HugePages>,
 }
 
 impl Idle {
@@ -289,9 +354,21 @@ impl BufferPool {
         let idle = Mutex::new(Idle {
             classes: std::array::from_fn(|_| Vec::new()),
             bytes: 0,
+            huge: None,
         });
         Self {
             shared: Arc::new(Shared { idle, idle_max }),
+        }
+    }
+
+    /// From now on large buffers are cut from huge pages, of which less than one more is held than is asked for.
+    pub fn use_huge_pages(&self) {
+        // Larger pages cannot be given back block by block.
+        if rustix::param::page_size() == ALIGNMENT {
+            self.idle().huge = Some(HugePages {
+                start: NonNull::dangling(),
+                left: 0,
+            });
         }
     }
 
@@ -308,15 +385,16 @@ impl BufferPool {
         let Some((class, capacity)) = class_for(capacity) else {
             return AlignedBuffer::with_capacity(capacity);
         };
-        let reused = {
+        let found = {
             let mut idle = self.idle();
             let block = idle.classes[class].pop();
             if block.is_some() {
                 idle.bytes -= capacity;
             }
-            block
+            let huge = idle.huge.as_mut().filter(|_| capacity >= MAPPED_MIN);
+            block.or_else(|| Some(huge?.cut(capacity)))
         };
-        let block = reused.unwrap_or_else(|| Block::allocate(capacity));
+        let block = found.unwrap_or_else(|| Block::allocate(capacity));
         AlignedBuffer {
             block: Some(block),
             length: 0,
@@ -456,6 +534,27 @@ mod tests {
         }
         let _kept = [(); 2].map(|()| pool.take(8192));
         assert_eq!(pool.idle_bytes(), 4 * 4096);
+    }
+
+    #[test]
+    fn buffers_from_huge_pages_lie_side_by_side_and_outlive_their_neighbours() {
+        let pool = BufferPool::new(0);
+        pool.use_huge_pages();
+        let sizes = [64, 96, 1024, 1024, 3072, 64, 4096, 128].map(|kib| kib << 10);
+        let mut buffers: Vec<_> = (1..).zip(sizes.map(|size| pool.take(size))).collect();
+        if rustix::param::page_size() == ALIGNMENT {
+            let places = buffers.iter().map(|(_, b)| b.as_ptr().addr() % HUGE_PAGE);
+            let kib: Vec<_> = places.map(|place| place >> 10).collect();
+            assert_eq!(kib, [0, 64, 160, 0, 0, 1024, 0, 0]);
+        }
+        for (byte, buffer) in &mut buffers {
+            buffer.fill(*byte);
+        }
+        buffers.retain(|(byte, _)| byte % 2 == 0);
+        drop(pool);
+        for (byte, buffer) in buffers {
+            assert!(buffer.iter().all(|found| *found == byte));
+        }
     }
 
     #[test]

@@ -24,6 +24,9 @@ use crate::disk::{DiskCommand, DiskCompletion, DiskFile, IoToken, Persistence};
 
 /// Buffers of one write that are handed over as they are; more are copied together.
 const VECTORS_MAX: usize = 64;
+/// Bytes of a write from which on it is copied together all the same: what was received lies in pages all over the memory, and a buffer of the pool in
+/// one piece. A virtual disk takes that in half the time, of which the copy costs a tenth.
+const GATHERED_MIN: usize = 128 << 10;
 /// Bytes of one transfer, so that its length fits into the entry.
 const TRANSFER_MAX: usize = 1 << 30;
 /// Bytes in the page cache after which the kernel is told to begin to write them. Whoever reads meanwhile waits for all of them: a device
@@ -350,7 +353,7 @@ impl Operation {
     }
 }
 
-/// The buffers of a write, copied into one aligned buffer if the device could not take them as they are.
+/// The buffers of a write, copied into one aligned buffer if the device could not take them as they are, or only slowly.
 fn aligned(
     file: &DiskFile,
     data: SmallVec<[Bytes; 4]>,
@@ -364,7 +367,7 @@ fn aligned(
     let fits = |bytes: &Bytes| {
         (bytes.as_ptr() as usize).is_multiple_of(memory) && bytes.len().is_multiple_of(sector)
     };
-    if data.len() <= VECTORS_MAX && data.iter().all(fits) {
+    if length < GATHERED_MIN && data.len() <= VECTORS_MAX && data.iter().all(fits) {
         return data;
     }
     let mut copy = pool.with_capacity(length);
@@ -420,6 +423,7 @@ fn discard_entry(disk: &Disk, offset: u64, length: u64) -> squeue::Entry {
 impl Reactor {
     /// Adds a disk.
     pub fn add_disk(&mut self, file: DiskFile) -> DiskIndex {
+        self.pool.use_huge_pages();
         let index = self.disks.len();
         let descriptor = file.as_fd().as_raw_fd();
         let registered = u32::try_from(index)
