@@ -56,13 +56,13 @@ use self::work::ChunkTask;
 use crate::store::{PullBlock, StoreError, StoreReply, StoreRequest};
 
 /// Chunks compared at a time.
-pub const PULL_CHUNKS_MAX: usize = 4;
-/// Reads from the source in flight at a time: 4 MiB, which a disk or a network takes that answers within some milliseconds.
-pub const PULL_READS_MAX: usize = 16;
+pub const PULL_CHUNKS_MAX: usize = 8;
+/// Reads from the source in flight at a time: 8 MiB, which a disk or a network takes that answers within some milliseconds.
+pub const PULL_READS_MAX: usize = 32;
 /// Blocks of one read (256 KiB).
 pub const PULL_READ_BLOCKS: u16 = 64;
 /// Merges being applied by the own store at a time; no reads are sent beyond it.
-pub const PULL_APPLIES_MAX: usize = 16;
+pub const PULL_APPLIES_MAX: usize = 32;
 /// Between two connections.
 pub const PULL_RECONNECT_DELAY: Duration = Duration::from_millis(250);
 /// A source that leaves a request unanswered for this long is taken for gone.

@@ -16,7 +16,7 @@ fn full() -> Pair {
     let mut pair = Pair::new();
     let source = pair.source.store();
     source.page = MAX_ENTRIES;
-    for chunk in 0..3 {
+    for chunk in 0..6 {
         for block in 0..512 {
             source.put(VOLUME, at(chunk, 0, block), Version::new(4, 1), 7);
         }
