@@ -47,6 +47,8 @@ use crate::store::{Store, StoreCommand, StoreEvent, StoreIdentity};
 
 /// How long a stopping thread still sends what it has answered.
 const FAREWELL: Duration = Duration::from_millis(50);
+/// Idle buffers that a thread keeps: those of a burst of write-back (32 MiB) and some, so that the next one does not wait for the kernel to clear new ones.
+const BUFFER_POOL_BYTES: usize = 40 << 20;
 
 impl ChunkStore for Store {
     fn step(&mut self, now: Time, event: StoreEvent, out: &mut Vec<StoreCommand>) {
@@ -120,8 +122,11 @@ impl DiskThread {
             }
         };
         let file = crate::offline::open_for_service(&path)?;
-        let mut reactor =
-            Reactor::new(ReactorConfig::default()).map_err(io("make an io_uring for"))?;
+        let sizes = ReactorConfig {
+            buffer_pool_bytes: BUFFER_POOL_BYTES,
+            ..ReactorConfig::default()
+        };
+        let mut reactor = Reactor::new(sizes).map_err(io("make an io_uring for"))?;
         let device = ashlar_platform::disk::sequence(&path);
         let boot_id =
             boot::id(config.failure_note.as_deref(), device).map_err(io("read the boot id for"))?;

@@ -13,5 +13,6 @@ mod store_layers_crash;
 mod store_limits;
 mod store_model;
 mod store_planted;
+mod store_requests;
 mod store_semantics;
 mod store_support;

@@ -65,7 +65,7 @@ pub struct StoreConfig {
     pub batch_bytes_max: usize,
     /// Log bytes that one write-back burst frees at most.
     pub write_back_burst_bytes: u64,
-    /// Writes of write-back between two syncs, where a sync takes the longer the more was written.
+    /// Writes of write-back, or times 16 KiB of the log, between two syncs, where a sync takes the longer the more was written.
     pub write_back_stride_min: u32,
     /// Write back when the log is used beyond this percentage.
     pub write_back_percent: u8,

@@ -34,6 +34,8 @@ use crate::format::{IO_BLOCK, PageBlock, PageSector, PageState, StoredState};
 const WRITES_IN_FLIGHT_MAX: u32 = 32;
 /// Likewise while it has all the room that it is to have: whoever reads waits for what was given to the device before.
 const WRITES_IN_FLIGHT_MIN: u32 = 4;
+/// Blocks of sectors in one write.
+const SECTOR_BLOCKS_MAX: usize = 8;
 /// Reads of sectors of a burst in flight at once.
 const READS_IN_FLIGHT_MAX: usize = 32;
 /// Bytes of one read of the log.
@@ -82,7 +84,7 @@ impl Store {
         }
     }
 
-    /// Until when write-back writes nothing (`stride`): not while anybody waits for it.
+    /// Until when write-back neither reads the log nor writes (`stride`): not while anybody waits for it.
     pub(super) fn rests_until(&self) -> Option<Time> {
         let is_awaited = !self.queue.is_empty() || !self.admin.is_idle() || !self.is_ready();
         self.stride.rests_until(self.now).filter(|_| !is_awaited)
@@ -118,8 +120,9 @@ impl Store {
                 return;
             }
             burst.loading = true;
-            self.start_loading(burst, out);
+            self.plan_loading(burst);
         }
+        self.read_log(burst, out);
         while burst.missing.len() < READS_IN_FLIGHT_MAX + self.retries.count()
             && let Some(block) = burst.unasked.pop()
         {
@@ -133,7 +136,7 @@ impl Store {
             }
         }
         let loaded = burst.missing.is_empty() && burst.unasked.is_empty();
-        if loaded && burst.outstanding == 0 {
+        if loaded && burst.unread.is_empty() && burst.outstanding == 0 {
             burst.reads.sort_by_key(|r| (r.offset, r.length));
             burst.stage = Stage::Write;
         }
@@ -176,7 +179,7 @@ impl Store {
         true
     }
 
-    fn start_loading(&mut self, burst: &mut Burst, out: &mut Vec<StoreCommand>) {
+    fn plan_loading(&self, burst: &mut Burst) {
         let mut offsets: Vec<u64> = Vec::new();
         let mut sectors: Vec<u32> = Vec::new();
         for (key, plan) in burst.pages.iter() {
@@ -209,17 +212,26 @@ impl Store {
                 retries: 0,
             });
         }
-        burst.outstanding = burst.reads.len() as u32;
-        for (i, r) in burst.reads.iter().enumerate() {
-            let token = self.token(Target::BurstRead(i as u32));
-            let offset = self.geometry.log_offset + r.offset;
-            let length = r.length as usize;
-            out.push(StoreCommand::Disk(DiskCommand::Read {
-                token,
-                offset,
-                length,
-            }));
+        burst.unread = 0..burst.reads.len() as u32;
+    }
+
+    /// Reads the log piece by piece: all at once would keep the device, or the processors that copy it, from everybody else for tens of milliseconds.
+    fn read_log(&mut self, burst: &mut Burst, out: &mut Vec<StoreCommand>) {
+        while burst.outstanding < self.writes_in_flight_max() / 2
+            && self.rests_until().is_none()
+            && let Some(index) = burst.unread.next()
+        {
+            burst.outstanding += 1;
+            self.ask_for(index, &burst.reads[index as usize], out);
         }
+    }
+
+    fn ask_for(&mut self, index: u32, read: &LogRead, out: &mut Vec<StoreCommand>) {
+        out.push(StoreCommand::Disk(DiskCommand::Read {
+            token: self.token(Target::BurstRead(index)),
+            offset: self.geometry.log_offset + read.offset,
+            length: read.length as usize,
+        }));
     }
 
     pub(super) fn on_burst_read(
@@ -242,21 +254,14 @@ impl Store {
                 let blocks = (length / BLOCK_SIZE as u64) as u32;
                 burst.outstanding += blocks;
                 for i in 0..blocks {
-                    let offset = offset + u64::from(i) * BLOCK_SIZE as u64;
-                    burst.reads.push(LogRead {
-                        offset,
+                    let read = LogRead {
+                        offset: offset + u64::from(i) * BLOCK_SIZE as u64,
                         length: BLOCK_SIZE as u64,
                         data: None,
                         retries: 0,
-                    });
-                    let token = self.token(Target::BurstRead(base + i));
-                    let offset = self.geometry.log_offset + offset;
-                    let length = BLOCK_SIZE;
-                    out.push(StoreCommand::Disk(DiskCommand::Read {
-                        token,
-                        offset,
-                        length,
-                    }));
+                    };
+                    self.ask_for(base + i, &read, out);
+                    burst.reads.push(read);
                 }
             } else if r.data.is_none() && r.retries < RETRIES_MAX {
                 r.retries += 1;
@@ -278,7 +283,7 @@ impl Store {
         }
     }
 
-    /// Builds the writes of one page; after the last page, that of one block of sectors. False: there is nothing left.
+    /// Builds the writes of one page; after the last page, that of some neighbouring blocks of sectors. False: there is nothing left.
     fn build_more(&mut self, burst: &mut Burst) -> bool {
         if burst.built < burst.pages.len() {
             let pages = std::mem::take(&mut burst.pages);
@@ -289,16 +294,26 @@ impl Store {
             burst.built += 1;
             return true;
         }
-        while let Some(block) = burst.dirty.pop_first() {
-            let offset = self.sector_block_offset(block);
-            if let Some(bytes) = self.cache.bytes(block) {
-                let mut copy = self.log.pool.with_capacity(IO_BLOCK);
+        while let Some(&first) = burst.dirty.first() {
+            let neighbours = (first..).zip(&burst.dirty).take(SECTOR_BLOCKS_MAX);
+            let run = neighbours
+                .map_while(|(next, &block)| self.cache.bytes(block).filter(|_| block == next));
+            let run: SmallVec<[&[u8]; SECTOR_BLOCKS_MAX]> = run.collect();
+            for _ in 0..run.len().max(1) {
+                burst.dirty.pop_first();
+            }
+            if run.is_empty() {
+                continue;
+            }
+            let mut copy = self.log.pool.with_capacity(run.len() * IO_BLOCK);
+            for bytes in run {
                 copy.extend_from_slice(bytes);
                 copy.pad_to(IO_BLOCK);
-                let data = SmallVec::from_iter([copy.freeze()]);
-                burst.writes.push_back((offset, data));
-                return true;
             }
+            let data = SmallVec::from_iter([copy.freeze()]);
+            let offset = self.sector_block_offset(first);
+            burst.writes.push_back((offset, data));
+            return true;
         }
         false
     }

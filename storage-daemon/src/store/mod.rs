@@ -471,7 +471,7 @@ impl Store {
             Target::Sync => self.on_synced(out),
             Target::BurstRead(index) => self.on_burst_read(index, bytes, out),
             Target::BurstWrite => self.on_burst_write(),
-            Target::HighWater => self.on_high_water_written(out),
+            Target::HighWater => self.want_sync(SyncAction::HighWater, out),
             Target::Recovery(number) => self.on_recovery(number, bytes),
             Target::Fix => self.on_fix_written(),
             Target::MergeRead(index) => self.on_merge_read(index, bytes, out),
@@ -556,6 +556,7 @@ impl Store {
 
     /// Closes the open batch and writes it, however many are in flight.
     fn write_batch(&mut self, out: &mut Vec<StoreCommand>) {
+        let is_bare = self.log.open.data_blocks == 0;
         let Some(submission) = self.log.close() else {
             debug_assert!(
                 self.geometry.log_is_cramped(),
@@ -568,12 +569,18 @@ impl Store {
         let durable = submission.durable;
         let token = self.token(Target::Batch(submission.sequence, durable));
         self.stats.durable_batches += u64::from(durable);
+        let bytes = submission.data.iter().map(Bytes::len).sum();
+        if !durable && self.stride.logs(bytes) {
+            self.sync.want_any();
+        }
         out.push(StoreCommand::Disk(DiskCommand::Write {
             token,
             offset: self.geometry.log_offset + submission.offset,
             data: submission.data,
             until: if durable {
                 Persistence::Stable
+            } else if is_bare && self.staging.streams_alone(self.now) {
+                Persistence::Device
             } else {
                 // Acknowledged once it outlives this process: what a reboot takes from a replica, others have (R5).
                 Persistence::Process

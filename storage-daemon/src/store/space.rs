@@ -19,16 +19,16 @@ use smallvec::smallvec;
 
 use super::api::{FormatOptions, StoreCommand, StoreError};
 use super::cache::SECTORS_PER_BLOCK;
-use super::sync::{SuperblockAction, SyncAction};
+use super::sync::SuperblockAction;
 use super::{Store, Target};
 use crate::format::{
     Geometry, IO_BLOCK, PAGE_SECTOR_BYTES, PageSector, ReplicaHeader, SECTOR, SLOT_BYTES,
     SUPERBLOCK_OFFSETS, Superblock, salt_of,
 };
 
-/// Pages by which the high-water mark rises.
-const HIGH_WATER_STEP: u32 = 8192;
-/// Pages whose sectors are written in one command.
+/// Pages below the high-water mark of a new disk. It rises whenever less than half as many are left.
+const HIGH_WATER_FIRST: u32 = 8192;
+/// Pages whose sectors are written in one command, and by which the mark rises: 1 MiB, for which the next flush of a client waits.
 const SECTORS_PER_WRITE: u32 = 2048;
 
 /// Shortest pause between two times that write-back begins because pages are missed.
@@ -58,7 +58,6 @@ struct Deferred {
 #[derive(Default)]
 pub(super) struct SpaceState {
     raising_to: Option<u32>,
-    outstanding: u32,
     deferred: Vec<Deferred>,
     /// Batches up to this one go home while pages are missed, without a pause between bursts.
     missed_to: u64,
@@ -123,7 +122,7 @@ impl Store {
                 plan.push((at, free.clone()));
             }
         }
-        let high_water = geometry.page_count.min(HIGH_WATER_STEP);
+        let high_water = geometry.page_count.min(HIGH_WATER_FIRST);
         for from in (0..high_water).step_by(SECTORS_PER_WRITE as usize) {
             let to = (from + SECTORS_PER_WRITE).min(high_water);
             let at = geometry.sectors_offset + u64::from(from) * PAGE_SECTOR_BYTES as u64;
@@ -183,30 +182,19 @@ impl Store {
     pub(super) fn raise_high_water(&mut self, out: &mut Vec<StoreCommand>) {
         let from = self.allocator.high_water();
         if self.space.raising_to.is_some()
-            || self.allocator.ready() >= HIGH_WATER_STEP / 2
+            || self.allocator.ready() >= HIGH_WATER_FIRST / 2
             || from >= self.geometry.page_count
         {
             return;
         }
         let to = from
-            .saturating_add(HIGH_WATER_STEP)
+            .saturating_add(SECTORS_PER_WRITE)
             .min(self.geometry.page_count);
         self.space.raising_to = Some(to);
         self.generation += 1;
-        for start in (from..to).step_by(SECTORS_PER_WRITE as usize) {
-            let end = (start + SECTORS_PER_WRITE).min(to);
-            let data = free_sectors(start, end, self.generation, self.salt);
-            let offset = self.sector_block_offset(start / SECTORS_PER_BLOCK);
-            self.space.outstanding += 1;
-            self.write_block(Target::HighWater, offset, data, out);
-        }
-    }
-
-    pub(super) fn on_high_water_written(&mut self, out: &mut Vec<StoreCommand>) {
-        self.space.outstanding -= 1;
-        if self.space.outstanding == 0 {
-            self.want_sync(SyncAction::HighWater, out);
-        }
+        let data = free_sectors(from, to, self.generation, self.salt);
+        let offset = self.sector_block_offset(from / SECTORS_PER_BLOCK);
+        self.write_block(Target::HighWater, offset, data, out);
     }
 
     pub(super) fn high_water_sectors_durable(&mut self) {

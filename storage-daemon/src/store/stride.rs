@@ -1,4 +1,4 @@
-//! How much write-back writes between two syncs.
+//! How much is written between two syncs: by write-back, and to the log.
 //!
 //! A sync takes as long as the device needs for all that its cache holds, and some devices answer nobody meanwhile: after the thousands of scattered
 //! writes of a burst, a client's flush would wait for a tenth of a second. So write-back goes in strides, with a sync after each. On other devices a
@@ -7,6 +7,8 @@
 //! Invariants:
 //! - Between the ends of two syncs write-back begins at most one stride of writes, whoever asked for these syncs. Pages that clients write meanwhile fill
 //!   the same cache, and make it shorter; its first writes begin with the end of the sync, whatever they do.
+//! - Where there is no write-back, and nobody flushes, the log alone would fill that cache: a sync is due when it has grown by as much as a stride is worth.
+//!   No write waits for that one.
 //! - A flush after which nobody writes is followed by a short rest: its client holds its writes for a snapshot, and waits for the syncs of others, who
 //!   may use the same device. There is no second rest without a write in between.
 //! - Nothing that is durable depends on it.
@@ -14,6 +16,7 @@
 use std::time::Duration;
 
 use ashlar_platform::clock::Time;
+use ashlar_proto::ids::PAGE_SIZE;
 
 /// Most writes of a stride.
 const WRITES_MAX: u32 = 4096;
@@ -31,6 +34,8 @@ pub(super) struct Stride {
     writes: u32,
     /// Of the one under way.
     left: u32,
+    /// Bytes of the log since the last sync began.
+    logged: usize,
     quickest: Duration,
     /// When the sync in flight began, and whether a whole stride lies before it.
     sync: (Time, bool),
@@ -45,6 +50,7 @@ impl Stride {
             writes_min,
             writes: writes_min,
             left: writes_min,
+            logged: 0,
             quickest: Duration::MAX,
             sync: (Time(0), false),
             rest_until: None,
@@ -56,6 +62,16 @@ impl Stride {
         let may = self.left > 0;
         self.left -= u32::from(may);
         may
+    }
+
+    /// Counts bytes that go to the log; whether a sync is due.
+    pub(super) fn logs(&mut self, bytes: usize) -> bool {
+        self.logged += bytes;
+        self.has_logged_all()
+    }
+
+    fn has_logged_all(&self) -> bool {
+        self.logged / PAGE_SIZE * WRITES_PER_PAGE as usize >= self.writes as usize
     }
 
     pub(super) fn client_flushes(&mut self, now: Time) {
@@ -74,7 +90,8 @@ impl Stride {
     }
 
     pub(super) fn sync_begins(&mut self, now: Time) {
-        self.sync = (now, self.left == 0);
+        self.sync = (now, self.left == 0 || self.has_logged_all());
+        self.logged = 0;
     }
 
     pub(super) fn sync_ends(&mut self, now: Time) {
@@ -118,6 +135,18 @@ mod tests {
         let mut stride = Stride::new(64);
         stride.client_writes(10);
         assert_eq!((0..).take_while(|_| stride.take()).count(), 24);
+    }
+
+    #[test]
+    fn the_log_alone_makes_a_sync_due_and_more_seldom_where_that_gains_nothing() {
+        let mut stride = Stride::new(64);
+        let mut pages_until_due = || {
+            let pages = 1 + (0..).take_while(|_| !stride.logs(PAGE_SIZE)).count();
+            stride.sync_begins(Time(0));
+            stride.sync_ends(Time(1_000_000));
+            pages
+        };
+        assert_eq!([(); 4].map(|()| pages_until_due()), [16, 16, 20, 25]);
     }
 
     #[test]

@@ -92,6 +92,8 @@ pub(super) struct Burst {
     pub(super) orphans: Vec<u32>,
     pub(super) loading: bool,
     pub(super) reads: Vec<LogRead>,
+    /// Those of them that are not asked for yet.
+    pub(super) unread: Range<u32>,
     pub(super) outstanding: u32,
     /// Blocks of sectors that are still to be asked for, and those on their way.
     pub(super) unasked: Vec<u32>,
@@ -116,6 +118,7 @@ impl Burst {
             orphans: Vec::new(),
             loading: false,
             reads: Vec::new(),
+            unread: 0..0,
             outstanding: 0,
             unasked: Vec::new(),
             missing: BTreeSet::new(),
