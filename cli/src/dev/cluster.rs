@@ -504,6 +504,11 @@ fn write_zeros(path: &Path, bytes: u64) -> std::io::Result<()> {
         let length = left.min(PIECE as u64) as usize;
         file.write_all(&zeros[..length])?;
         left -= length as u64;
+        if (bytes - left).is_multiple_of(32 * PIECE as u64) {
+            // Else the zeros take the whole page cache. A virtual machine that gives it back to its host later has no disk for half a second at a time.
+            file.sync_data()?;
+            rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
+        }
     }
     file.sync_all()
 }
