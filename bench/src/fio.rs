@@ -152,6 +152,9 @@ impl Running {
         // The JSON of an earlier run must not be taken for this one's.
         let _ = std::fs::remove_file(&output);
         let log = File::create(&messages)?;
+        // Buffers for a disk lie in huge pages, as a storage daemon's do: a virtual disk takes those at up to twice the speed of scattered ones.
+        let is_direct = options.iter().any(|option| option == "--direct=1");
+        let huge_pages = is_direct.then_some(("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1"));
         // Threads: a job that is a process of its own would outlive the one that is killed.
         let child = Command::new("fio")
             .arg("--thread")
@@ -161,6 +164,7 @@ impl Running {
             // has written again since, and nothing would ever have to go home.
             .arg("--randrepeat=0")
             .args(options)
+            .envs(huge_pages)
             .current_dir(directory)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
