@@ -579,7 +579,7 @@ impl Store {
             data: submission.data,
             until: if durable {
                 Persistence::Stable
-            } else if is_bare && self.staging.streams_alone(self.now) {
+            } else if is_bare && self.streams_alone() {
                 Persistence::Device
             } else {
                 // Acknowledged once it outlives this process: what a reboot takes from a replica, others have (R5).

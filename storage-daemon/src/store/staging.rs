@@ -9,9 +9,6 @@
 //!   that is all the log has left of the block, the trim has to be newer than the home.
 //! - Staged pages belong to one request, which gives back what it does not use wherever it ends.
 
-use std::time::Duration;
-
-use ashlar_platform::clock::Time;
 use ashlar_platform::disk::{DiskCommand, Persistence};
 use ashlar_proto::ids::{
     BLOCK_SIZE, BLOCKS_PER_PAGE, BlockRange, ChunkIndex, PAGE_SIZE, SnapshotNumber, Version,
@@ -34,8 +31,6 @@ pub(super) const PAGE: usize = BLOCKS_PER_PAGE as usize;
 /// Blocks of a page that must have one version, as its record has one. The others are logged after it; with more of them than this leaves,
 /// the log alone costs less.
 const ALIKE_MIN: usize = 12;
-/// For so long after a client's write another one is expected.
-const CLIENT_TIME: Duration = Duration::from_secs(1);
 
 /// A page that is on the device, or on its way there, and in no record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -66,21 +61,9 @@ impl Staged {
 pub(super) struct StagingState {
     waiting: FxHashMap<u64, (Parked, u32)>,
     next: u64,
-    /// Until when writes of clients are expected.
-    clients_until: Option<Time>,
 }
 
 impl StagingState {
-    pub(super) fn client_writes(&mut self, now: Time) {
-        self.clients_until = Some(now.after(CLIENT_TIME));
-    }
-
-    /// Whether a rebuild has the disk to itself, and pages on their way. Then its batches are better off behind them than in the page cache: ext4 lets
-    /// a write there wait, and the thread with it, until the device has done all, so that it runs dry.
-    pub(super) fn streams_alone(&self, now: Time) -> bool {
-        !self.is_idle() && self.clients_until.is_none_or(|until| until <= now)
-    }
-
     pub(super) fn is_idle(&self) -> bool {
         self.waiting.is_empty()
     }
@@ -141,6 +124,12 @@ fn data_of(request: &StoreRequest, run: &[Staged]) -> SmallVec<[Bytes; 4]> {
 }
 
 impl Store {
+    /// Whether a rebuild has the disk to itself, and pages on their way. Then its batches are better off behind them than in the page cache: ext4 lets
+    /// a write there wait, and the thread with it, until the device has done all, so that it runs dry.
+    pub(super) fn streams_alone(&self) -> bool {
+        !self.staging.is_idle() && !self.stride.expects_clients(self.now)
+    }
+
     /// Checks an update that came, and finds a place for each whole page of it, as far as there is room.
     pub(super) fn take_pages(&mut self, p: &mut Parked) -> Result<(), StoreError> {
         match &p.request {

@@ -26,6 +26,8 @@ const SLOWER_MAX: u32 = 8;
 const WRITES_PER_PAGE: u32 = 4;
 /// Longest rest after a flush.
 const REST: Duration = Duration::from_millis(15);
+/// For so long after a client's write another one is expected.
+const CLIENT_TIME: Duration = Duration::from_secs(1);
 
 /// See the module.
 #[derive(Debug)]
@@ -41,6 +43,8 @@ pub(super) struct Stride {
     sync: (Time, bool),
     /// The end of the rest, from the first flush after the last write on.
     rest_until: Option<Time>,
+    /// Until when writes of clients are expected.
+    clients_until: Time,
 }
 
 impl Stride {
@@ -54,6 +58,7 @@ impl Stride {
             quickest: Duration::MAX,
             sync: (Time(0), false),
             rest_until: None,
+            clients_until: Time(0),
         }
     }
 
@@ -79,9 +84,14 @@ impl Stride {
     }
 
     /// A client has written, among it so many whole pages that did not go through the log.
-    pub(super) fn client_writes(&mut self, pages: u32) {
+    pub(super) fn client_writes(&mut self, now: Time, pages: u32) {
         self.rest_until = None;
+        self.clients_until = now.after(CLIENT_TIME);
         self.left = self.left.saturating_sub(pages * WRITES_PER_PAGE);
+    }
+
+    pub(super) fn expects_clients(&self, now: Time) -> bool {
+        now < self.clients_until
     }
 
     /// When the rest ends, if there is one now.
@@ -133,7 +143,7 @@ mod tests {
     #[test]
     fn pages_of_clients_make_a_stride_shorter() {
         let mut stride = Stride::new(64);
-        stride.client_writes(10);
+        stride.client_writes(Time(0), 10);
         assert_eq!((0..).take_while(|_| stride.take()).count(), 24);
     }
 

@@ -387,8 +387,7 @@ impl Store {
     ) {
         self.log.open.fresh = true;
         self.last_write = self.now;
-        self.staging.client_writes(self.now);
-        self.stride.client_writes(staged.len() as u32);
+        self.stride.client_writes(self.now, staged.len() as u32);
         let mut pages = staged.iter().peekable();
         let mut at = 0;
         while at < accepted.len() {
