@@ -18,6 +18,7 @@ use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use super::allocator::Allocator;
+use super::page_map::PageMap;
 use super::plans::PagePlan;
 use super::replica::{Home, Replica, pages_of};
 
@@ -218,7 +219,7 @@ pub(super) struct Index {
     pub(super) replicas: Vec<Option<Box<Replica>>>,
     pub(super) by_volume: FxHashMap<VolumeId, u32>,
     pub(super) by_number: FxHashMap<u64, u32>,
-    pub(super) pages: FxHashMap<PageKey, PageRef>,
+    pub(super) pages: PageMap<PageRef>,
     pub(super) tombstones: u64,
 }
 

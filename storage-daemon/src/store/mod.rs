@@ -3,7 +3,7 @@
 //! | file | holds |
 //! |---|---|
 //! | `api` | requests, replies, events, commands |
-//! | `log`, `index`, `replica`, `chunks`, `holders`, `tombstones`, `allocator`, `cache` | the parts in memory, without I/O |
+//! | `log`, `index`, `page_map`, `replica`, `chunks`, `holders`, `tombstones`, `allocator`, `cache` | the parts in memory, without I/O |
 //! | `writes`, `admission`, `removal`, `reads`, `resolve`, `listing`, `descriptors` | what requests do |
 //! | `layers`, `merge`, `merge_steps` | layers that are one: their names, and merging them |
 //! | `accounting` | what the head and each snapshot hold of the disk |
@@ -43,6 +43,7 @@ mod listing;
 mod log;
 mod merge;
 mod merge_steps;
+mod page_map;
 mod pieces;
 mod plans;
 mod reads;

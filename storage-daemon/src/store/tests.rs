@@ -127,7 +127,7 @@ impl Rig {
     /// Lets write-back empty the log.
     fn go_home(&mut self) {
         for _ in 0..100 {
-            if self.store.index.pages.is_empty() {
+            if self.store.index.pages.len() == 0 {
                 return;
             }
             self.now = self.now.after(Duration::from_secs(3));
