@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - Offsets and lengths are multiples of the disk's logical sector (512 or 4096); buffers should be
-//!   aligned to 4096 (others are copied first).
+//!   aligned to 4096 (others are copied first, and so are those of large writes, which a device takes faster in one piece).
 //! - A completed Write outlives the process (see [`Persistence`]); only a completed Sync that was *submitted* after that
 //!   completion makes it outlive the machine.
 //! - A write of one logical sector is atomic at power loss and leaves its neighbours unharmed.
