@@ -15,7 +15,7 @@ use ashlar_platform::planted::planted;
 use ashlar_proto::ids::{BLOCK_SIZE, BlockRange};
 use ashlar_proto::wire::{
     BlockInfo, BlockState, Checksums, MAX_PAYLOAD, Payload, Read, ReadReply, RequestBody, Write,
-    payload_len,
+    block_checksum, payload_len,
 };
 use bytes::Bytes;
 
@@ -435,7 +435,7 @@ fn any_bad(reply: &ReadReply) -> bool {
 pub(super) fn verified(info: &BlockInfo, data: &Bytes) -> bool {
     info.state != BlockState::Data
         || planted(PlantedBug::BelievesBadData)
-        || crc32c::crc32c(data) == info.checksum
+        || block_checksum(data) == info.checksum
 }
 
 /// The blocks of an answer, each with its bytes (empty unless `Data`).

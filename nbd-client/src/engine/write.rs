@@ -580,7 +580,10 @@ pub(super) fn checksums(payload: &Payload) -> Checksums {
         let mut rest = &bytes[..];
         while !rest.is_empty() {
             let (now, later) = rest.split_at(rest.len().min(BLOCK_SIZE - have));
-            sum = crc32c::crc32c_append(sum, now);
+            sum = match now.len() {
+                BLOCK_SIZE => ashlar_proto::wire::block_checksum(now),
+                _ => crc32c::crc32c_append(sum, now),
+            };
             have += now.len();
             rest = later;
             if have == BLOCK_SIZE {

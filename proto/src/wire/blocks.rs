@@ -11,6 +11,12 @@ use super::fields::{Fields, put_cursor, put_range, put_version};
 use super::message::{BlockInfo, BlockState, MAX_DATA_BLOCKS, Payload, ReadReply, Restore};
 use crate::ids::{BLOCK_SIZE, BlockRange};
 
+/// The crc32c of a block's data (R8). By carry-less multiplication, where the processor has it: from some KiB on that is several times as fast as the
+/// instruction that heads and records are summed with.
+pub fn block_checksum(data: &[u8]) -> u32 {
+    crc_fast::crc32_iscsi(data)
+}
+
 pub(super) fn block_state(f: &mut Fields<'_>) -> Result<BlockState, FrameError> {
     let value = f.u8()?;
     BlockState::from_u8(value).ok_or(FrameError::Unknown("block state", u32::from(value)))
@@ -96,4 +102,19 @@ pub(super) fn parse_restore(f: &mut Fields<'_>, payload: Bytes) -> Result<Restor
         }
     };
     Ok(Restore { at, version, data })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_block_has_one_checksum_whoever_computes_it_and_wherever_it_lies() {
+        // RFC 3720, B.4.
+        assert_eq!(block_checksum(&[0xff; 32]), 0x62a8_ab43);
+        let bytes: Vec<u8> = (0..2 * BLOCK_SIZE).map(|at| (at * at / 7) as u8).collect();
+        for block in bytes.windows(BLOCK_SIZE).take(300) {
+            assert_eq!(block_checksum(block), crc32c::crc32c(block));
+        }
+    }
 }

@@ -16,6 +16,7 @@ use ashlar_platform::clock::Time;
 use ashlar_platform::disk::{DiskCommand, Persistence};
 use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{BLOCK_SIZE, BLOCKS_PER_PAGE, ChunkIndex, SnapshotNumber, Version};
+use ashlar_proto::wire::block_checksum;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
@@ -398,7 +399,7 @@ impl Store {
                     checksum,
                 } => {
                     let data = burst.data_at(log_offset);
-                    let data = data.filter(|d| crc32c::crc32c(d) == checksum);
+                    let data = data.filter(|d| block_checksum(d) == checksum);
                     let Some(data) = data else {
                         self.stats.checksum_errors += 1;
                         *b = PageBlock {

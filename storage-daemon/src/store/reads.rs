@@ -224,7 +224,7 @@ impl Store {
                 let good = s
                     .data
                     .as_ref()
-                    .is_some_and(|d| crc32c::crc32c(&d[at..at + BLOCK_SIZE]) == expected)
+                    .is_some_and(|d| wire::block_checksum(&d[at..at + BLOCK_SIZE]) == expected)
                     || planted(PlantedBug::BelievesBadData);
                 if !good {
                     bad.push(s.first + i);

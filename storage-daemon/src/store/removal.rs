@@ -485,7 +485,7 @@ pub(super) fn check_pull(blocks: &[PullBlock]) -> Result<(), StoreError> {
         {
             return Err(StoreError::Invalid("block of a pull"));
         }
-        if b.state == BlockState::Data && crc32c::crc32c(&b.data) != b.checksum {
+        if b.state == BlockState::Data && wire::block_checksum(&b.data) != b.checksum {
             return Err(StoreError::Checksum);
         }
     }

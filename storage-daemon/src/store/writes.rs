@@ -109,9 +109,10 @@ pub(super) fn check_write(write: &wire::Write) -> Result<(), StoreError> {
         ));
     }
     for (i, expected) in checksums.iter().enumerate() {
-        let sum = block_pieces(data, i)
-            .iter()
-            .fold(0, |c, p| crc32c::crc32c_append(c, p));
+        let sum = match &block_pieces(data, i)[..] {
+            [whole] => wire::block_checksum(whole),
+            pieces => pieces.iter().fold(0, |c, p| crc32c::crc32c_append(c, p)),
+        };
         if sum != *expected {
             return Err(StoreError::Checksum);
         }
