@@ -1,4 +1,4 @@
-//! Sending: a queue of shared buffers, and one vectored send in flight that carries all that is ready.
+//! Sending: a queue of shared buffers, and one vectored send in flight that carries all that is ready, or a good part of it.
 //!
 //! Invariants:
 //! - While a send is in flight, the buffers that it names stay at the front of `queue`, and `header` and
@@ -16,6 +16,9 @@ const VECTORS_MAX: usize = 256;
 const COPY_MAX: usize = 512;
 /// Room for copied buffers that is allocated at once.
 const STAGING: usize = 16 * 1024;
+/// No buffer is added to a send that has so many bytes. The kernel copies for as long as the peer makes room, on this thread, which meanwhile hears no
+/// request and gives its disk nothing to do.
+const SEND_ENOUGH: usize = 1 << 20;
 /// Bytes of one send at most, so that its result fits into an i32.
 const SEND_MAX: usize = 1 << 30;
 
@@ -111,6 +114,9 @@ impl Output {
                 iov_base: bytes.as_ptr().cast_mut().cast(),
                 iov_len,
             });
+            if total >= SEND_ENOUGH {
+                break;
+            }
         }
         self.header.msg_iov = self.vectors.as_mut_ptr();
         self.header.msg_iovlen = self.vectors.len() as _;
@@ -170,5 +176,26 @@ impl Output {
             self.staging.clear();
             self.queued = 0;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_queue_leaves_in_several_sends_of_whole_buffers() {
+        let mut output = Output::new();
+        for _ in 0..3 {
+            output.push_copy(b"head");
+            output.push(Bytes::from(vec![7; SEND_ENOUGH]));
+        }
+        for _ in 0..3 {
+            output.prepare();
+            let lengths: Vec<usize> = output.vectors.iter().map(|v| v.iov_len).collect();
+            assert_eq!(lengths, [4, SEND_ENOUGH]);
+            output.complete(4 + SEND_ENOUGH);
+        }
+        assert_eq!(output.queued(), 0);
     }
 }
