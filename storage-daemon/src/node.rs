@@ -62,6 +62,10 @@ impl ChunkStore for Store {
     fn wants_tick(&self) -> bool {
         Self::wants_tick(self)
     }
+
+    fn merge_blocks_max(&self) -> u16 {
+        Self::merge_blocks_max(self)
+    }
 }
 
 struct Client {

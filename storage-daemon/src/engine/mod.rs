@@ -29,7 +29,7 @@ use std::collections::BTreeMap;
 
 use ashlar_platform::clock::Time;
 use ashlar_proto::ids::{Epoch, GroupIndex, Incarnation, RequestId, VolumeId};
-use ashlar_proto::wire::{Fence, Reply, ReplyBody, Status};
+use ashlar_proto::wire::{Fence, MAX_DATA_BLOCKS, Reply, ReplyBody, Status};
 use rustc_hash::FxHashMap;
 
 pub use self::api::{
@@ -67,6 +67,10 @@ pub trait ChunkStore {
     /// See `Store::wants_tick`.
     fn wants_tick(&self) -> bool {
         true
+    }
+    /// See `Store::merge_blocks_max`.
+    fn merge_blocks_max(&self) -> u16 {
+        MAX_DATA_BLOCKS as u16
     }
 }
 
@@ -124,8 +128,8 @@ enum Stage {
     Plain,
     /// Likewise, without the data.
     Verify,
-    /// Plain, and gives way to clients.
-    Transfer,
+    /// Plain, and gives way to clients; with its weight.
+    Transfer(usize),
     /// A durable flush; the replica was `suspect` when it arrived.
     Flush,
     /// The flush is done, the suspicion is being cleared.
@@ -158,7 +162,7 @@ enum Work {
         /// Set if it counts as admitted in this epoch.
         admitted: Option<Epoch>,
         /// It gives way to clients.
-        transfer: bool,
+        transfer: Option<usize>,
     },
     /// The listing of replicas when the disk is open.
     Load,

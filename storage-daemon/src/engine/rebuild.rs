@@ -82,6 +82,7 @@ impl<S: ChunkStore> DiskEngine<S> {
             target: identity.disk,
             volume,
             start,
+            read_blocks: self.store.merge_blocks_max(),
         };
         let others = self
             .pulls
@@ -374,7 +375,7 @@ impl<S: ChunkStore> DiskEngine<S> {
         if large {
             self.transfer_merge(now, ask, out);
         } else {
-            self.ask_own_store(now, ask, false, out);
+            self.ask_own_store(now, ask, None, out);
         }
     }
 
@@ -384,12 +385,12 @@ impl<S: ChunkStore> DiskEngine<S> {
         slot.is_some_and(|slot| slot.number == number && slot.pull.running())
     }
 
-    /// Hands what a pull asks to the store. `transfer`: it was counted as one.
+    /// Hands what a pull asks to the store. `transfer`: its weight, if it was counted as one.
     pub(super) fn ask_own_store(
         &mut self,
         now: Time,
         ask: PullAsk,
-        transfer: bool,
+        transfer: Option<usize>,
         out: &mut Vec<EngineCommand>,
     ) {
         let PullAsk {
@@ -408,8 +409,8 @@ impl<S: ChunkStore> DiskEngine<S> {
             let durable = self.replicas.get(&volume).map_or(Epoch(0), |r| r.fence);
             if !self.fencing.admit(volume, durable, epoch) {
                 let refused = Err(StoreError::Fenced(self.fence_of(volume)));
-                if transfer {
-                    self.transfers.ended(now);
+                if let Some(weight) = transfer {
+                    self.transfers.ended(now, weight);
                 }
                 return self.on_pull_result(now, key, number, token, refused, out);
             }

@@ -54,8 +54,8 @@ impl<S: ChunkStore> DiskEngine<S> {
                 admitted,
                 transfer,
             } => {
-                if transfer {
-                    self.transfers.ended(now);
+                if let Some(weight) = transfer {
+                    self.transfers.ended(now, weight);
                 }
                 if let Some(epoch) = admitted {
                     self.finish(now, volume, epoch, out);
@@ -198,7 +198,10 @@ impl<S: ChunkStore> DiskEngine<S> {
     ) {
         let (conn, id, volume, epoch) = (client.conn, client.id, client.volume, client.epoch);
         let verification = matches!(client.stage, Stage::Verify);
-        let transfer = matches!(client.stage, Stage::Transfer);
+        let transfer = match client.stage {
+            Stage::Transfer(weight) => Some(weight),
+            _ => None,
+        };
         let answer = match self.conclude(now, client, result, out) {
             None => return,
             Some((client, answer)) => {
@@ -211,8 +214,8 @@ impl<S: ChunkStore> DiskEngine<S> {
         if verification {
             self.verified(now);
         }
-        if transfer {
-            self.transfers.ended(now);
+        if let Some(weight) = transfer {
+            self.transfers.read_ended(now, weight);
         }
         self.finish(now, volume, epoch, out);
         if !self.replicas.contains_key(&volume) {
@@ -235,7 +238,7 @@ impl<S: ChunkStore> DiskEngine<S> {
             Err(error) => return Some((client, Err(status_of(&error)))),
         };
         match client.stage {
-            Stage::Plain | Stage::Transfer => {
+            Stage::Plain | Stage::Transfer(_) => {
                 let answer = body_of(reply).ok_or(Status::Invalid);
                 Some((client, answer))
             }

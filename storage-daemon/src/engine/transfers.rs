@@ -1,8 +1,8 @@
 //! Rebuilds give way to clients (R7): what other disks read from this one, and what is merged into it.
 //!
 //! Invariants:
-//! - While no client uses the disk, nothing waits but what exceeds [`UNDER_WAY_MAX`].
-//! - Beside clients at most [`TURN`] of them are with the store, and when these are done, it rests from rebuilds [`REST_FACTOR`] times as long as
+//! - While no client uses the disk, nothing waits but what exceeds [`UNDER_WAY_MAX`] or [`READING_MAX`].
+//! - Beside clients they are begun in turns, until these weigh [`TURN`], and when a turn is done, the store rests from rebuilds [`REST_FACTOR`] times as long as
 //!   they took, but no longer than [`REST_MAX`]: rebuilds get a fifth of the time, and more of a slow disk, as redundancy must come back also
 //!   where clients never pause.
 //! - What waits is not admitted yet: no fence waits for it. The epoch of a read is checked when it begins; a merge begins only while its pull runs.
@@ -18,16 +18,21 @@ use ashlar_proto::wire::{BlockState, Read, RequestBody, Status};
 
 use super::verify::{WAIT_MAX, Waiting};
 use super::{ChunkStore, DiskEngine, EngineCommand, Stage};
-use crate::store::StoreRequest;
+use crate::store::{PullBlock, StoreRequest};
 
-/// Transfers that are begun together beside clients: with less than 1 MiB, a disk that has to seek would do little else.
-pub(super) const TURN: u32 = 4;
+/// Blocks that weigh as much as the smallest transfer: 256 KiB.
+const WEIGHT_BLOCKS: usize = 64;
+/// Weight of what is begun together beside clients: with less than 1 MiB, a disk that has to seek would do little else.
+pub(super) const TURN: usize = 4;
 /// See the module.
 const REST_FACTOR: u32 = 4;
 /// Longest rest: 1 MiB in this time and that of its transfer is the least that a rebuild gets.
 const REST_MAX: Duration = Duration::from_millis(20);
-/// Transfers with the store at once: they count in the bounds that clients' requests have.
-const UNDER_WAY_MAX: u32 = 64;
+/// Weight with the store from which on no more is begun: 16 MiB, which count in the bounds that clients' requests have.
+const UNDER_WAY_MAX: usize = 64;
+/// Likewise of reads alone. A pull asks for more, so that some wait here: a virtual disk tells of all that it has done at once, when it has nothing left,
+/// and is given those while the others are sent.
+pub(super) const READING_MAX: usize = 32;
 /// A disk that no client used for so long is left to rebuilds.
 const CLIENTS_GONE: Duration = Duration::from_millis(250);
 /// Reads that wait on one disk; more are answered `Busy`. Merges are bounded by the pulls.
@@ -47,10 +52,14 @@ pub(super) struct PullAsk {
 pub(super) struct Transfers {
     reads: VecDeque<Waiting>,
     merges: VecDeque<PullAsk>,
-    /// With the store.
-    under_way: u32,
-    /// Begun since there were none.
-    begun: u32,
+    /// Weight of those with the store.
+    under_way: usize,
+    /// Of the reads among them.
+    reading: usize,
+    /// Weight of those begun since there were none.
+    begun: usize,
+    /// A read was begun last: where both wait, a merge is next.
+    has_read: bool,
     /// When the first of these began.
     since: Time,
     not_before: Time,
@@ -65,11 +74,25 @@ pub(super) fn is_transfer(read: &Read) -> bool {
 
 /// Whether a pull merges so much.
 pub(super) fn is_large_merge(request: &StoreRequest) -> bool {
-    let StoreRequest::PullApply { blocks, .. } = request else {
-        return false;
-    };
+    merged_blocks(request) > BLOCKS_PER_PAGE as usize
+}
+
+fn merged_blocks(request: &StoreRequest) -> usize {
+    match request {
+        StoreRequest::PullApply { blocks, .. } => data_blocks(blocks),
+        _ => 0,
+    }
+}
+
+/// How many of these have data.
+pub(super) fn data_blocks(blocks: &[PullBlock]) -> usize {
     let data = blocks.iter().filter(|b| b.state == BlockState::Data);
-    data.count() > BLOCKS_PER_PAGE as usize
+    data.count()
+}
+
+/// What a read or merge of so many blocks counts in bounds, which so are of bytes for large ones and of requests for small ones.
+pub(super) fn weight(blocks: usize) -> usize {
+    blocks.div_ceil(WEIGHT_BLOCKS).max(1)
 }
 
 impl Transfers {
@@ -111,18 +134,24 @@ impl Transfers {
         }
     }
 
-    fn begin(&mut self, now: Time) {
+    fn begin(&mut self, now: Time, weight: usize) {
         if self.under_way == 0 {
             self.since = now;
         }
-        self.under_way += 1;
-        self.begun = self.begun.saturating_add(1);
+        self.under_way += weight;
+        self.begun = self.begun.saturating_add(weight);
     }
 
-    /// One that was with the store is answered.
-    pub(super) fn ended(&mut self, now: Time) {
-        debug_assert!(self.under_way > 0, "nothing was being transferred");
-        self.under_way = self.under_way.saturating_sub(1);
+    /// A read that was with the store is answered.
+    pub(super) fn read_ended(&mut self, now: Time, weight: usize) {
+        self.reading -= weight;
+        self.ended(now, weight);
+    }
+
+    /// Likewise a merge.
+    pub(super) fn ended(&mut self, now: Time, weight: usize) {
+        debug_assert!(self.under_way >= weight, "it was not being transferred");
+        self.under_way = self.under_way.saturating_sub(weight);
         if self.under_way > 0 {
             return;
         }
@@ -183,22 +212,26 @@ impl<S: ChunkStore> DiskEngine<S> {
         }
         while self.transfers.may_begin(now) {
             // By turns, as long as there are both.
-            let merge_next = self.transfers.begun % 2 == 1 && !self.transfers.merges.is_empty();
-            if !merge_next && let Some(read) = self.transfers.reads.pop_front() {
+            let merge_next = self.transfers.has_read && !self.transfers.merges.is_empty();
+            let may_read = !merge_next && self.transfers.reading < READING_MAX;
+            if may_read && let Some(read) = self.transfers.reads.pop_front() {
+                self.transfers.has_read = true;
                 self.begin_read(now, read, out);
                 continue;
             }
             let Some(merge) = self.transfers.merges.pop_front() else {
                 return;
             };
+            self.transfers.has_read = false;
             self.begin_merge(now, merge, out);
         }
     }
 
     fn begin_merge(&mut self, now: Time, merge: PullAsk, out: &mut Vec<EngineCommand>) {
         if self.pull_runs(merge.key, merge.number) {
-            self.transfers.begin(now);
-            self.ask_own_store(now, merge, true, out);
+            let weight = weight(merged_blocks(&merge.request));
+            self.transfers.begin(now, weight);
+            self.ask_own_store(now, merge, Some(weight), out);
         }
     }
 
@@ -207,9 +240,11 @@ impl<S: ChunkStore> DiskEngine<S> {
             return;
         }
         let (conn, id, volume) = (read.conn, read.id, read.volume);
-        self.transfers.begin(now);
-        if let Err(status) = self.begin_waiting(now, read, Stage::Transfer, out) {
-            self.transfers.ended(now);
+        let weight = weight(read.read.range.count.into());
+        self.transfers.begin(now, weight);
+        self.transfers.reading += weight;
+        if let Err(status) = self.begin_waiting(now, read, Stage::Transfer(weight), out) {
+            self.transfers.read_ended(now, weight);
             self.reply(conn, id, volume, Err(status), out);
         }
     }

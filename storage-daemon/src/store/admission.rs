@@ -100,6 +100,12 @@ impl Store {
         )
     }
 
+    /// Most blocks of data that a `PullApply` may have: the log takes so many, also if none of them is part of a whole page. A power of two.
+    pub fn merge_blocks_max(&self) -> u16 {
+        let blocks = self.log.bytes / 4 / BLOCK_SIZE as u64;
+        1 << blocks.clamp(1, wire::MAX_DATA_BLOCKS.into()).ilog2()
+    }
+
     /// Whether the log would have no room for so much if it were empty.
     fn exceeds_log(&self, record_bytes: usize, data_blocks: u32) -> bool {
         let bytes = record_bytes as u64 + u64::from(data_blocks + 2) * BLOCK_SIZE as u64;

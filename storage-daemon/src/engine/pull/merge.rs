@@ -134,6 +134,7 @@ impl Plan {
         target: &mut Listing<Entry>,
         rebuild: Epoch,
         limits: PlanLimits,
+        run_blocks: u16,
     ) {
         while self.runs.len() < limits.runs && self.direct.len() < limits.direct {
             if source.starved() || target.starved() {
@@ -155,7 +156,7 @@ impl Plan {
                 None
             };
             let decision = decide(s.as_ref(), t.as_ref(), rebuild);
-            self.add(chunk, at, decision, s.as_ref(), limits.run_blocks);
+            self.add(chunk, at, decision, s.as_ref(), run_blocks);
         }
     }
 }
@@ -167,8 +168,6 @@ pub struct PlanLimits {
     pub runs: usize,
     /// Blocks to apply directly.
     pub direct: usize,
-    /// Blocks of a run.
-    pub run_blocks: u16,
 }
 
 /// The blocks of a read's answer as the store takes them, and how many were bad at the source.

@@ -53,19 +53,19 @@ use self::listing::Listing;
 use self::lost::Unknown;
 use self::merge::{PlanLimits, Run};
 use self::work::ChunkTask;
+use super::transfers::{data_blocks, weight};
 use crate::store::{PullBlock, StoreError, StoreReply, StoreRequest};
 
 /// Chunks compared at a time.
 pub const PULL_CHUNKS_MAX: usize = 8;
-/// Reads from the source in flight at a time: 8 MiB, which a disk or a network takes that answers within some milliseconds.
-pub const PULL_READS_MAX: usize = 32;
-/// Blocks of one read (256 KiB).
-pub const PULL_READ_BLOCKS: u16 = 64;
-/// Merges being applied by the own store at a time; no reads are sent beyond it.
-pub const PULL_APPLIES_MAX: usize = 32;
+/// Weight (`transfers::weight`) of the reads from the source from which on no more are sent: the 8 MiB that a source begins at once, and as much to
+/// wait there.
+pub const PULL_READS_MAX: usize = 64;
+/// Likewise of the merges that the own store is applying; no reads are sent beyond it.
+pub const PULL_APPLIES_MAX: usize = 64;
 /// Between two connections.
 pub const PULL_RECONNECT_DELAY: Duration = Duration::from_millis(250);
-/// A source that leaves a request unanswered for this long is taken for gone.
+/// A source that is asked and answers nothing for this long is taken for gone. Over a slow link the last of all reads may take longer.
 pub const PULL_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Rest after "busy" from the source or the own store.
 pub const PULL_BUSY_DELAY: Duration = Duration::from_millis(20);
@@ -73,7 +73,6 @@ pub const PULL_BUSY_DELAY: Duration = Duration::from_millis(20);
 const LIMITS: PlanLimits = PlanLimits {
     runs: 4096,
     direct: 512,
-    run_blocks: PULL_READ_BLOCKS,
 };
 
 /// What a pull is for.
@@ -87,6 +86,8 @@ pub struct PullOrder {
     pub volume: VolumeId,
     /// The holder's order.
     pub start: PullStart,
+    /// Most blocks of one read: as many as the own store takes at once.
+    pub read_blocks: u16,
 }
 
 /// What a pull wants done.
@@ -170,6 +171,8 @@ pub struct Pull {
     attempts: Attempts,
     remote: BTreeMap<u64, (Time, Remote)>,
     remote_next: u64,
+    /// When the source answered last.
+    answered_at: Time,
     local: BTreeMap<u32, Local>,
     local_next: u32,
     /// Chunks of the source and of the own store, walked side by side.
@@ -178,6 +181,7 @@ pub struct Pull {
     /// Every chunk below was taken off both lists.
     position: ChunkIndex,
     tasks: BTreeMap<ChunkIndex, ChunkTask>,
+    /// Weights of what is under way.
     reads: usize,
     applies: usize,
     /// Merges that the own store was too busy for.
@@ -205,6 +209,7 @@ impl Pull {
             attempts: Attempts::default(),
             remote: BTreeMap::new(),
             remote_next: 1,
+            answered_at: now,
             local: BTreeMap::new(),
             local_next: 0,
             source: Listing::from(ChunkIndex(0)),
@@ -269,11 +274,6 @@ impl Pull {
         if !self.running() {
             return None;
         }
-        let answer = self
-            .remote
-            .values()
-            .next()
-            .map(|(sent, _)| sent.after(PULL_ANSWER_TIMEOUT));
         let link = match self.link {
             Link::Connecting { since } => Some(since.after(PULL_ANSWER_TIMEOUT)),
             Link::Waiting { until } => Some(until),
@@ -291,10 +291,15 @@ impl Pull {
         } else {
             None
         };
-        [answer, link, budget, self.hold_until]
+        [self.answer_due(), link, budget, self.hold_until]
             .into_iter()
             .flatten()
             .min()
+    }
+
+    fn answer_due(&self) -> Option<Time> {
+        let (sent, _) = self.remote.values().next()?;
+        Some(self.answered_at.max(*sent).after(PULL_ANSWER_TIMEOUT))
     }
 
     /// Ends the pull: an epoch above its own fences this replica, or the replica is dropped.
@@ -353,11 +358,7 @@ impl Pull {
         if !self.running() {
             return;
         }
-        let unanswered = self
-            .remote
-            .values()
-            .next()
-            .is_some_and(|(sent, _)| now >= sent.after(PULL_ANSWER_TIMEOUT));
+        let unanswered = self.answer_due().is_some_and(|due| now >= due);
         let unconnected = matches!(self.link, Link::Connecting { since } if now >= since.after(PULL_ANSWER_TIMEOUT));
         if unanswered || unconnected {
             out.push(PullCommand::Disconnect);
@@ -381,8 +382,9 @@ impl Pull {
         let Some((_, work)) = self.remote.remove(&reply.id.0) else {
             return self.fail(PullFailure::Protocol("an answer to nothing asked"), out);
         };
-        if matches!(work, Remote::Data(_)) {
-            self.reads -= 1;
+        self.answered_at = now;
+        if let Remote::Data(run) = work {
+            self.reads -= weight(run.range.count.into());
         }
         let outcome = match reply.result {
             Ok(body) => self.accept(work, body, now, out),
@@ -477,8 +479,8 @@ impl Pull {
         let Some(work) = self.local.remove(&token) else {
             return;
         };
-        if matches!(work, Local::Apply { .. }) {
-            self.applies -= 1;
+        if let Local::Apply { blocks, .. } = &work {
+            self.applies -= weight(data_blocks(blocks));
         }
         if !self.running() {
             return;

@@ -10,6 +10,7 @@ use super::{
     LIMITS, Link, Local, PULL_APPLIES_MAX, PULL_CHUNKS_MAX, PULL_READS_MAX, Pull, PullCommand,
     PullFailure, Remote,
 };
+use crate::engine::transfers::{data_blocks, weight};
 use crate::store::{PullBlock, StoreRequest};
 
 impl Pull {
@@ -120,8 +121,15 @@ impl Pull {
                 continue;
             };
             loop {
-                task.plan
-                    .extend(chunk, &mut task.source, &mut task.target, rebuild, LIMITS);
+                let (source, target) = (&mut task.source, &mut task.target);
+                task.plan.extend(
+                    chunk,
+                    source,
+                    target,
+                    rebuild,
+                    LIMITS,
+                    self.order.read_blocks,
+                );
                 self.source_bad += std::mem::take(&mut task.plan.source_bad);
                 if task.plan.direct.is_empty() || self.applies >= PULL_APPLIES_MAX {
                     break;
@@ -163,7 +171,7 @@ impl Pull {
         if !self.unknown.allows(source, chunk, &blocks, now) {
             return self.fail(PullFailure::Unknown, out);
         }
-        self.applies += 1;
+        self.applies += weight(data_blocks(&blocks));
         if let Some(task) = self.tasks.get_mut(&chunk) {
             task.applies += 1;
         }
@@ -215,7 +223,7 @@ impl Pull {
             }
             task.plan.runs.pop_front();
             task.reads += 1;
-            self.reads += 1;
+            self.reads += weight(run.range.count.into());
             let read = Read {
                 range: run.range,
                 snapshot: run.snapshot,

@@ -38,14 +38,14 @@ fn open(now: Time) -> DiskEngine<Store> {
 }
 
 impl Machine {
-    fn new(id: u8, seed: u64) -> Self {
+    fn new(id: u8, seed: u64, log_bytes: u64) -> Self {
         let mut disk = SimDisk::new(SimDiskConfig::with_size(DISK_BYTES), Rng::new(seed));
         let plan = Store::format_plan(&FormatOptions {
             cluster: ClusterId([9; 16]),
             disk: DiskId([id; 16]),
             size_bytes: DISK_BYTES,
             incarnation: Incarnation(u64::from(id)),
-            log_bytes: Some(4 << 20),
+            log_bytes: Some(log_bytes),
             replica_slots: Some(2),
         })
         .unwrap();
@@ -241,11 +241,11 @@ struct Rebuild {
 }
 
 impl Rebuild {
-    fn new(seed: u64) -> Self {
+    fn new(seed: u64, log_bytes: u64) -> Self {
         let mut rng = Rng::new(seed);
         let (source, target) = (
-            Machine::new(1, rng.next_u64()),
-            Machine::new(2, rng.next_u64()),
+            Machine::new(1, rng.next_u64(), log_bytes),
+            Machine::new(2, rng.next_u64(), log_bytes),
         );
         let models = (Model::new(), Model::new());
         let mut rebuild = Self {
@@ -383,6 +383,16 @@ impl Rebuild {
         moved
     }
 
+    /// Carries something, or lets time pass until there is something to do.
+    fn go_on(&mut self) {
+        if !self.carry() {
+            let left = [self.source.time_left(), self.target.time_left()];
+            let time = left.into_iter().flatten().min().unwrap();
+            self.source.pass(time);
+            self.target.pass(time);
+        }
+    }
+
     fn kill_source(&mut self) {
         self.source.restart();
         self.source.greet(1);
@@ -411,7 +421,7 @@ impl Rebuild {
 #[test]
 fn the_target_ends_with_the_sources_truth_and_every_newer_write() {
     for seed in 0..150 {
-        let mut rebuild = Rebuild::new(seed);
+        let mut rebuild = Rebuild::new(seed, 4 << 20);
         rebuild.diverge();
         rebuild.begin();
         let kill_after = (seed % 3 == 0).then(|| rebuild.rng.between(2, 8));
@@ -424,13 +434,7 @@ fn the_target_ends_with_the_sources_truth_and_every_newer_write() {
             if Some(rounds) == kill_after {
                 rebuild.kill_source();
             }
-            if !rebuild.carry() {
-                let (source, target) = (&mut rebuild.source, &mut rebuild.target);
-                let left = [source.time_left(), target.time_left()];
-                let time = left.into_iter().flatten().min().unwrap();
-                source.pass(time);
-                target.pass(time);
-            }
+            rebuild.go_on();
             rounds += 1;
             assert!(rounds < 2000, "seed {seed}: no end");
         }
@@ -451,5 +455,27 @@ fn the_target_ends_with_the_sources_truth_and_every_newer_write() {
             expected,
             "seed {seed}, opened again"
         );
+    }
+}
+
+/// Blocks that were written one by one are no whole pages to a merge: they go through the log.
+#[test]
+fn a_target_reads_no_more_at_once_than_its_log_takes() {
+    for log_bytes in [256 << 10, 1 << 20, 3 << 20, 4 << 20] {
+        let mut rebuild = Rebuild::new(1, log_bytes);
+        for block in 0..512 {
+            let version = Version::new(E - 1, u64::from(block) + 1);
+            rebuild
+                .source
+                .put(E - 1, cursor(0, 0, block), version, Some(7));
+        }
+        rebuild.begin();
+        for _ in 0..2000 {
+            if rebuild.state() == PullState::Running {
+                rebuild.go_on();
+            }
+        }
+        assert_eq!(rebuild.state(), PullState::Complete, "{log_bytes}");
+        assert_eq!(rebuild.target.contents(E), rebuild.source.contents(E));
     }
 }

@@ -3,21 +3,26 @@
 use std::time::Duration;
 
 use super::*;
-use crate::engine::pull::PULL_READS_MAX;
-use crate::engine::transfers::TURN;
+use crate::engine::transfers::{READING_MAX, TURN};
 
-/// So many are begun together beside clients.
-const BEGUN: usize = TURN as usize;
+/// So many transfers of 1 MiB are begun together beside clients, and without any.
+const BEGUN: usize = TURN / 4;
+const READING: usize = READING_MAX / 4;
 /// What a turn takes here.
 const TOOK: Duration = Duration::from_millis(2);
 
-/// A source with 2 MiB in each of three chunks: 24 transfers.
+/// A source with 2 MiB in each of eight chunks.
 fn full() -> Pair {
+    filled(|_| true)
+}
+
+/// With some of these blocks.
+fn filled(has: impl Fn(&u16) -> bool) -> Pair {
     let mut pair = Pair::new();
     let source = pair.source.store();
     source.page = MAX_ENTRIES;
-    for chunk in 0..6 {
-        for block in 0..512 {
+    for chunk in 0..8 {
+        for block in (0..512).filter(&has) {
             source.put(VOLUME, at(chunk, 0, block), Version::new(4, 1), 7);
         }
     }
@@ -34,13 +39,17 @@ fn without_clients_both_disks_are_kept_busy() {
     let mut pair = full();
     pair.source.store().hold_reads = true;
     pair.start();
-    assert_eq!(held(&pair.source), PULL_READS_MAX);
+    assert_eq!(held(&pair.source), READING);
+    pair.source.release(1);
+    pair.source.tick();
+    assert_eq!(held(&pair.source), READING, "the next one was there");
     pair.source.store().hold_reads = false;
     pair.target.store().hold = true;
-    pair.source.release(PULL_READS_MAX);
+    pair.source.release(READING);
+    pair.source.tick();
     pair.run();
     let merges = held(&pair.target);
-    assert!(merges >= PULL_READS_MAX, "{merges}");
+    assert!(merges >= READING, "{merges}");
     pair.target.store().hold = false;
     pair.target.release(merges);
     pair.run();
@@ -114,4 +123,55 @@ fn beside_clients_a_source_is_read_in_turns_with_rests() {
     pair.source.now = pair.source.now.after(TOOK * 4);
     pair.source.tick();
     assert_eq!(held(&pair.source), BEGUN);
+}
+
+#[test]
+fn of_small_transfers_more_are_under_way() {
+    for (has_client, begun) in [(false, READING_MAX), (true, TURN)] {
+        let mut pair = filled(|block| block % 64 < 32);
+        if has_client {
+            pair.source.greet(77);
+            pair.source.ask(77, E, write(5, E, 1));
+            pair.source.answer().unwrap();
+        }
+        pair.source.store().hold_reads = true;
+        pair.start();
+        assert_eq!(held(&pair.source), begun);
+    }
+}
+
+#[test]
+fn a_disk_that_is_source_and_target_beside_clients_serves_both_in_turns() {
+    let mut pair = full();
+    pair.target.ask(1, E, write(600, E, 1));
+    pair.target.answer().unwrap();
+    (pair.target.store().hold, pair.target.store().hold_reads) = (true, true);
+    pair.start();
+    let large = Read {
+        range: BlockRange::new(ChunkIndex(0), 0, 256).unwrap(),
+        snapshot: SnapshotNumber(0),
+        exact_layer: true,
+    };
+    for _ in 0..6 {
+        pair.target.ask(1, E, RequestBody::Read(large));
+    }
+    for _ in 0..6 {
+        pair.target.release(BEGUN);
+        pair.pass(TOOK);
+    }
+    assert_eq!(pair.target.answers().len(), 3);
+}
+
+#[test]
+fn a_source_that_answers_slowly_is_not_taken_for_gone() {
+    let mut pair = full();
+    pair.source.store().hold_reads = true;
+    pair.start();
+    for _ in 0..3 {
+        pair.target.now = pair.target.now.after(PULL_ANSWER_TIMEOUT / 2);
+        pair.source.release(1);
+        pair.run();
+        pair.target.tick();
+        assert!(pair.target.others.is_empty(), "{:?}", pair.target.others);
+    }
 }
