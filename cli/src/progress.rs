@@ -8,15 +8,13 @@ use ashlar_proto::ids::CHUNK_SIZE;
 use ashlar_proto::rpc::daemon as daemon_pb;
 use ashlar_proto::rpc::metadata as pb;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use tonic::Streaming;
 
 use crate::client::Metadata;
 use crate::error::{CliError, Result};
 
-/// Bounds of the pause between two looks.
-const PAUSE_MIN: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_millis(300);
-/// In between it is one part in so many of the time that was waited: what takes a second is not told a third of a second later.
-const PAUSE_PART: u32 = 16;
+/// Between two looks, unless the metadata tell of a change.
+const PAUSE: Duration = Duration::from_millis(300);
 
 /// Of steps that are counted and otherwise said in words.
 pub const STEPS: &str = "{prefix} [{bar:30}] {percent:>3}% {msg} ({elapsed})";
@@ -56,8 +54,29 @@ struct Redundancy {
     total: usize,
 }
 
-fn pause(waited: Duration) -> Duration {
-    (waited / PAUSE_PART).clamp(PAUSE_MIN, PAUSE_MAX)
+/// Changes of a volume, if they can be had: they only make pauses shorter.
+async fn watch(metadata: &mut Metadata, volume: &pb::Volume) -> Option<Streaming<pb::VolumeEvent>> {
+    let request = pb::WatchVolumesRequest {
+        volume_ids: vec![volume.volume_id.clone()],
+    };
+    let asking = metadata.call("watch the volume", request, async |mut c, q| {
+        c.watch_volumes(q).await
+    });
+    asking.await.ok()
+}
+
+/// Waits for the next change, or for [`PAUSE`].
+async fn pause(changes: Option<&mut Streaming<pb::VolumeEvent>>) {
+    let change = async {
+        if let Some(changes) = changes
+            && let Ok(Some(_)) = changes.message().await
+        {
+            return;
+        }
+        std::future::pending().await
+    };
+    // Either way it is looked again.
+    let _ = tokio::time::timeout(PAUSE, change).await;
 }
 
 fn redundancy(volume: &pb::Volume) -> Redundancy {
@@ -95,13 +114,13 @@ pub async fn wait_in_sync(
     name: &str,
     wait: WaitArgs,
 ) -> Result<pb::Volume> {
-    let began = Instant::now();
-    let deadline = began + Duration::from_secs(wait.wait_timeout);
+    let deadline = Instant::now() + Duration::from_secs(wait.wait_timeout);
     let bar = bar(name, STEPS);
-    let mut first = None;
+    let (mut first, mut changes) = (None, None);
     loop {
         let volume = metadata.volume(name).await?;
         let now = redundancy(&volume);
+        let is_first = first.is_none();
         let first = *first.get_or_insert(now);
         if now.in_sync == now.total {
             bar.finish_and_clear();
@@ -121,7 +140,10 @@ pub async fn wait_in_sync(
         if !bar.is_hidden() {
             show(&bar, metadata, &volume, first, now).await;
         }
-        tokio::time::sleep(pause(began.elapsed())).await;
+        if is_first {
+            changes = watch(metadata, &volume).await;
+        }
+        pause(changes.as_mut()).await;
     }
 }
 
@@ -218,20 +240,5 @@ mod tests {
         assert_eq!(parts(of(4, 6), of(5, 6), 0.5), (1500, 2000));
         // Another one was lost meanwhile.
         assert_eq!(parts(of(4, 6), of(3, 6), 0.0), (0, 2000));
-    }
-
-    #[test]
-    fn the_end_is_told_after_a_small_part_of_the_time_that_it_took() {
-        for took in [5, 100, 700, 1200, 4000].map(Duration::from_millis) {
-            let mut waited = Duration::ZERO;
-            while waited < took {
-                waited += pause(waited);
-            }
-            assert!(
-                waited - took <= PAUSE_MIN.max(took / PAUSE_PART),
-                "{took:?}"
-            );
-        }
-        assert_eq!(pause(Duration::from_secs(3600)), PAUSE_MAX);
     }
 }

@@ -37,6 +37,8 @@ use super::slots::PeerSet;
 
 /// Between two questions how far a pull is.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Before the first, and at least before one that is due earlier because the pull is about to end.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// Before a failed pull is started again. It doubles with each that moved nothing, as on a disk that is full, up to three times.
 const RESTART_PAUSE: Duration = Duration::from_millis(300);
 const RESTART_DOUBLINGS: u32 = 3;
@@ -70,6 +72,8 @@ pub(super) struct Target {
     waiting: bool,
     next_at: Time,
     moved: u64,
+    /// When it was last heard how many chunks the pull had done, and these.
+    compared: (Time, u32),
     /// Pulls in a row that failed without having moved anything.
     futile: u32,
     /// The replica that it pulls from, and since when nothing came of that.
@@ -81,6 +85,17 @@ pub(super) struct Target {
 }
 
 impl Target {
+    /// A pull goes on: it is asked again when it ends at its latest pace, if that is soon.
+    fn pull_goes_on(&mut self, now: Time, progress: &PullProgress) {
+        let (then, before) = std::mem::replace(&mut self.compared, (now, progress.chunks_done));
+        let left = progress.chunks_total.saturating_sub(progress.chunks_done);
+        let each = now
+            .since(then)
+            .checked_div(progress.chunks_done.saturating_sub(before));
+        let end = each.map_or(POLL_INTERVAL, |each| each.saturating_mul(left));
+        self.next_at = now.after(end.clamp(POLL_INTERVAL_MIN, POLL_INTERVAL));
+    }
+
     /// A pull failed. `sources`: those that there are.
     fn pull_failed(&mut self, now: Time, sources: PeerSet) {
         if let Some((source, since)) = self.source
@@ -277,14 +292,15 @@ impl Session {
     }
 
     pub(super) fn on_pull_started(&mut self, g: usize, peer: u8, membership: u32) {
-        let next_at = self.now.after(POLL_INTERVAL / 10);
+        let now = self.now;
         if let Some(member) = self.target_of(g, peer, membership)
             && member.target.phase == TargetPhase::Starting
         {
             member.target = Target {
                 phase: TargetPhase::Pulling,
                 waiting: false,
-                next_at,
+                next_at: now.after(POLL_INTERVAL_MIN),
+                compared: (now, 0),
                 ..member.target
             };
         }
@@ -318,7 +334,7 @@ impl Session {
             *since = now;
         }
         match progress.state {
-            PullState::Running if same => target.next_at = now.after(POLL_INTERVAL),
+            PullState::Running if same => target.pull_goes_on(now, &progress),
             PullState::Complete if same => {
                 target.phase = TargetPhase::Settling;
                 target.next_at = Time(0);
@@ -524,5 +540,32 @@ impl Session {
             .map(|m| m.target.next_at)
             .filter(|at| *at > self.now)
             .min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pull_that_is_about_to_end_is_asked_then() {
+        let mut target = Target::default();
+        let mut pause_after = |now_ms: u64, chunks_done| {
+            let progress = PullProgress {
+                rebuild_epoch: Epoch(1),
+                state: PullState::Running,
+                chunks_done,
+                chunks_total: 100,
+                blocks_moved: 0,
+            };
+            let now = Time(now_ms * 1_000_000);
+            target.pull_goes_on(now, &progress);
+            target.next_at.since(now)
+        };
+        assert_eq!(pause_after(100, 40), POLL_INTERVAL);
+        assert_eq!(pause_after(200, 80), Duration::from_millis(50));
+        assert_eq!(pause_after(250, 99), POLL_INTERVAL_MIN);
+        assert_eq!(pause_after(260, 99), POLL_INTERVAL, "it stands still");
+        assert_eq!(pause_after(360, 3), POLL_INTERVAL, "it has begun again");
     }
 }
