@@ -6,6 +6,8 @@
 //!   which reads and writes each block once. So is what one TCP connection carries, if that is less.
 //! - The raw copy is of as many bytes as the rebuild, each written once, and ends with a flush: a replica counts only when it is durable, and
 //!   a virtual disk may take as long again to flush as it took to write. A copy that nobody flushes may be faster than any durable one can be.
+//! - Both sides of a round have the same past: two files that were read and written in the round before, those of fio and the disks of a cluster of
+//!   two. The host of a virtual disk has a cache, and what has dropped out of it is read and written at a third of the speed.
 //! - What clients get during a rebuild counts only for as long as there was something left to rebuild. It is measured in pieces as before it.
 
 use std::io::{Read as _, Write as _};
@@ -33,7 +35,7 @@ const REBUILD_MIN: f64 = 0.7;
 /// Seconds after which a silent node's replicas get others.
 const REPLACE_AFTER: &str = "3";
 /// Bytes of a rebuild's reads.
-const REBUILD_PIECE: usize = 256 << 10;
+const REBUILD_PIECE: usize = 1 << 20;
 /// The volume with the load while a node is lost: the first one.
 const LOADED: &str = "v0";
 /// Longest time for anything.
@@ -45,14 +47,14 @@ pub struct Size {
     volume_bytes: u64,
     volumes: usize,
     seconds: u64,
-    /// Of raw copy and rebuild, each of another volume.
+    /// Of raw copy and rebuild.
     rounds: usize,
 }
 
 impl Size {
     /// The one of `make bench`.
     pub fn of_bench(quick: bool) -> Self {
-        let (mib, seconds, rounds) = if quick { (768, 4, 1) } else { (2048, 8, 3) };
+        let (mib, seconds, rounds) = if quick { (768, 4, 1) } else { (2048, 8, 9) };
         Self {
             volume_bytes: mib * MIB,
             volumes: 4,
@@ -106,13 +108,17 @@ impl Report {
     pub fn table(&self) -> String {
         let mib = |bytes: f64| number(bytes / MIB as f64);
         let copies = |side: usize| mib(paired::median(self.copies.iter().map(|round| round[side])));
+        let round = |&[raw, rebuild]: &[f64; 2]| format!("{} of {}", mib(rebuild), mib(raw));
+        let rounds: Vec<String> = self.copies.iter().map(round).collect();
         format!(
             "raw copy {} MiB/s, network {} MiB/s, rebuild {} MiB/s, scrub {} MiB/s (all replicas)\n\
+             rebuild of raw copy, by rounds: {}\n\
              IOPS before {}, during the rebuild {}; a node with {} MiB lost, redundant after {:.1} s (of which {REPLACE_AFTER} s patience)\n",
             copies(0),
             mib(self.network),
             copies(1),
             mib(self.scrub),
+            rounds.join(", "),
             number(self.before),
             number(self.during),
             self.lost_bytes / MIB,
@@ -129,21 +135,57 @@ pub fn run(options: &Options) -> Result<bool> {
     report::conclude(options, "healing.json", &report, &rows, &text)
 }
 
-/// All of it, on a cluster of its own.
+/// All of it, on clusters of its own.
 pub fn measure(size: Size, work: &Path) -> Result<Report> {
-    println!("healing");
+    println!("healing\n  a replica is moved");
+    let mut report = Report {
+        network: network(size)?,
+        copies: copies(size, work)?,
+        ..Report::default()
+    };
+    println!("  a volume is scrubbed");
+    let sockets = tempfile::tempdir()?;
+    let disk_bytes = size.volume_bytes * 4 + (2 << 30);
+    let mut cluster = cluster_of(work, "healing", "5", disk_bytes)?;
+    let (server, targets) = filled(&cluster, (size.volumes, "3"), size, work, sockets.path())?;
+    quiet::wait(work);
+    report.scrub = scrubbed(&cluster, size)?;
+    println!("  a node of five is lost under load");
+    quiet::wait(work);
+    lost(&cluster, size, work, &targets, &mut report)?;
+    drop(server);
+    cluster.discard_data();
+    Ok(report)
+}
+
+/// Bytes per second of a raw copy and of a rebuild, round by round.
+fn copies(size: Size, work: &Path) -> Result<Vec<[f64; 2]>> {
+    let sockets = tempfile::tempdir()?;
+    let mut cluster = cluster_of(work, "rebuild", "2", size.volume_bytes + (1 << 30))?;
+    let (server, _) = filled(&cluster, (1, "1"), size, work, sockets.path())?;
     for name in RAW_FILES {
         fill(work, &Target::File(work.join(name)), size)?;
     }
-    let mut report = Report {
-        network: network(size)?,
-        ..Report::default()
+    let copy = |side| {
+        quiet::wait(work);
+        match side {
+            0 => raw_copy(size, work),
+            _ => moved(&cluster, LOADED, size),
+        }
     };
-    let sockets = tempfile::tempdir()?;
-    let disk = (size.volume_bytes * 4 + (2 << 30)).to_string();
+    let rounds = (0..size.rounds).map(|round| in_turns(round, copy));
+    let rounds = rounds.collect::<Result<_>>()?;
+    drop(server);
+    cluster.discard_data();
+    Ok(rounds)
+}
+
+/// A cluster of so many daemons, with a pool.
+fn cluster_of(work: &Path, name: &str, daemons: &str, disk_bytes: u64) -> Result<Cluster> {
+    let disk = disk_bytes.to_string();
     let options = [
         "--daemons",
-        "5",
+        daemons,
         "--disk-size",
         &disk,
         "--preallocate",
@@ -154,10 +196,21 @@ pub fn measure(size: Size, work: &Path) -> Result<Report> {
         "--ready-timeout",
         "180",
     ];
-    let mut cluster = Cluster::measured(work, "healing", &options)?;
+    let cluster = Cluster::measured(work, name, &options)?;
     cluster.ashlar(&["pool", "create", "main"])?;
+    Ok(cluster)
+}
+
+/// So many volumes of so many replicas, written in full, and who exports them.
+fn filled(
+    cluster: &Cluster,
+    (volumes, replicas): (usize, &str),
+    size: Size,
+    work: &Path,
+    sockets: &Path,
+) -> Result<(Server, Vec<Target>)> {
     let mut exports = Vec::new();
-    for index in 0..size.volumes {
+    for index in 0..volumes {
         let name = format!("v{index}");
         let bytes = size.volume_bytes.to_string();
         cluster.ashlar(&[
@@ -165,13 +218,13 @@ pub fn measure(size: Size, work: &Path) -> Result<Report> {
             "create",
             &name,
             "--replicas",
-            "3",
+            replicas,
             "--size",
             &bytes,
         ])?;
-        exports.push((name.clone(), sockets.path().join(name)));
+        exports.push((name.clone(), sockets.join(name)));
     }
-    let server = Server::nbd_client(&cluster, &exports, &work.join("nbd-client.log"))?;
+    let server = Server::nbd_client(cluster, &exports, &work.join("nbd-client.log"))?;
     let targets: Vec<Target> = exports
         .iter()
         .map(|(export, socket)| Target::Nbd {
@@ -182,25 +235,7 @@ pub fn measure(size: Size, work: &Path) -> Result<Report> {
     for target in &targets {
         fill(work, target, size)?;
     }
-    println!("  a replica is moved, a volume scrubbed");
-    for (round, (volume, _)) in exports.iter().enumerate().take(size.rounds) {
-        let copies = in_turns(round, |side| {
-            quiet::wait(work);
-            match side {
-                0 => raw_copy(size, work),
-                _ => moved(&cluster, volume, size),
-            }
-        });
-        report.copies.push(copies?);
-    }
-    quiet::wait(work);
-    report.scrub = scrubbed(&cluster, size)?;
-    println!("  a node of five is lost under load");
-    quiet::wait(work);
-    lost(&cluster, size, work, &targets, &mut report)?;
-    drop(server);
-    cluster.discard_data();
-    Ok(report)
+    Ok((server, targets))
 }
 
 fn options_of(target: &Target, rw: &str, bytes: u64, rest: &[String]) -> Vec<String> {
