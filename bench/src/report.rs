@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use anyhow::Result;
 use ashlar_bench::machine;
@@ -225,9 +226,13 @@ pub fn clear(work: &Path, all: bool) -> Result<()> {
     Ok(())
 }
 
+/// `machine::busy_and_stolen` when the measuring began.
+static AT_BEGIN: LazyLock<[f64; 2]> = LazyLock::new(machine::busy_and_stolen);
+
 /// The same as [`work_directory`], after the first line of a report: on which machine.
 pub fn begin(options: &Options) -> Result<PathBuf> {
     let work = work_directory(options)?;
+    LazyLock::force(&AT_BEGIN);
     println!(
         "{}, load {:.1}\n",
         machine::description(),
@@ -248,6 +253,13 @@ pub fn conclude(
     let json = options.out.join(name);
     std::fs::write(&json, serde_json::to_string_pretty(report)?)?;
     println!("\n{}\n{text}", table(rows));
+    let [busy, stolen] = [0, 1].map(|at| machine::busy_and_stolen()[at] - AT_BEGIN[at]);
+    if stolen > 0.0 {
+        let percent = 100.0 * stolen / (busy + stolen);
+        println!(
+            "The host kept the processors waiting for {percent:.0} % of the time that they had work: all took that much longer, and some far more."
+        );
+    }
     println!("Written: {}", json.display());
     clear(&options.out.join("work"), false)?;
     Ok(!options.strict || rows.iter().all(|r| r.passes))

@@ -39,6 +39,8 @@ const READS_AFTER_MIN: f64 = 0.95;
 /// With many snapshots, of those without any.
 const MANY_MIN: f64 = 0.9;
 const MANY: u64 = 500;
+/// Two volumes take so many turns in the time of one round: the disk changes its mood within seconds.
+const TURNS: u64 = 3;
 /// From a block to the one that is written in its chunk after the next snapshot: it comes to all of them, and to another page each time.
 const BLOCK_STEP: u64 = 37;
 /// Pause between snapshots under load.
@@ -337,7 +339,11 @@ impl Bench<'_> {
     }
 
     fn iops(&self, volume: &Volume, rw: &str) -> Result<f64> {
-        let options = Self::options(&volume.target, rw, &Self::load(volume, self.size.seconds));
+        self.iops_for(self.size.seconds, volume, rw)
+    }
+
+    fn iops_for(&self, seconds: u64, volume: &Volume, rw: &str) -> Result<f64> {
+        let options = Self::options(&volume.target, rw, &Self::load(volume, seconds));
         let jobs = fio::run(self.work, rw, &options)?;
         let job = jobs.first().context("fio reported no job")?;
         let iops = if rw == "randread" {
@@ -460,8 +466,9 @@ impl Bench<'_> {
 
     /// IOPS of two volumes, round by round.
     fn sides(&self, volumes: &[Volume; 2], rw: &str) -> Result<Vec<Sides>> {
-        let rounds = 0..self.size.rounds;
-        let measure = |round| in_turns(round, |side| self.iops(&volumes[side], rw));
+        let rounds = 0..self.size.rounds * TURNS as usize;
+        let seconds = self.size.seconds.div_ceil(TURNS);
+        let measure = |round| in_turns(round, |side| self.iops_for(seconds, &volumes[side], rw));
         rounds.map(measure).collect()
     }
 
