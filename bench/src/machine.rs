@@ -17,25 +17,24 @@ pub fn busy_seconds() -> Result<f64> {
 
 /// user + nice + system + irq + softirq; not idle, iowait, steal, nor guest (which user contains).
 fn parse_busy(text: &str) -> Option<f64> {
-    let [user, nice, system, _idle, _iowait, irq, softirq, _steal] = parse_seconds(text)?;
-    Some(user + nice + system + irq + softirq)
+    let [user, nice, system, _idle, _iowait, irq, softirq, _steal] = parse_ticks(text)?;
+    Some((user + nice + system + irq + softirq) / TICKS_PER_SECOND)
 }
 
 /// The first columns of the line of all processors.
-fn parse_seconds(text: &str) -> Option<[f64; 8]> {
+fn parse_ticks(text: &str) -> Option<[f64; 8]> {
     let line = text.lines().find(|l| l.starts_with("cpu "))?;
     let ticks = line
         .split_ascii_whitespace()
         .filter_map(|f| f.parse::<f64>().ok());
-    let seconds: Vec<f64> = ticks.map(|ticks| ticks / TICKS_PER_SECOND).collect();
-    seconds.first_chunk().copied()
+    ticks.collect::<Vec<_>>().first_chunk().copied()
 }
 
 /// Seconds since boot that the processors worked, and that they had work while the host of this virtual machine ran something else ("steal"). Zero
 /// where that is not known.
 pub fn busy_and_stolen() -> [f64; 2] {
     let text = std::fs::read_to_string("/proc/stat").unwrap_or_default();
-    let stolen = parse_seconds(&text).map(|[.., steal]| steal);
+    let stolen = parse_ticks(&text).map(|[.., steal]| steal / TICKS_PER_SECOND);
     [parse_busy(&text), stolen].map(Option::unwrap_or_default)
 }
 
@@ -126,8 +125,8 @@ mod tests {
     #[test]
     fn idle_and_waiting_are_not_work() {
         let text = "cpu  100 10 200 5000 700 5 15 9 3 0\ncpu0 1 1 1 1\n";
-        assert!((parse_busy(text).unwrap() - 3.3).abs() < 1e-9);
-        assert_eq!(parse_seconds(text).unwrap()[7], 0.09);
+        assert_eq!(parse_busy(text), Some(3.3));
+        assert_eq!(parse_ticks(text).unwrap()[7], 9.0);
         assert_eq!(parse_busy("nothing"), None);
     }
 

@@ -253,7 +253,8 @@ pub fn conclude(
     let json = options.out.join(name);
     std::fs::write(&json, serde_json::to_string_pretty(report)?)?;
     println!("\n{}\n{text}", table(rows));
-    let [busy, stolen] = [0, 1].map(|at| machine::busy_and_stolen()[at] - AT_BEGIN[at]);
+    let at_end = machine::busy_and_stolen();
+    let [busy, stolen] = [0, 1].map(|at| at_end[at] - AT_BEGIN[at]);
     if stolen > 0.0 {
         let percent = 100.0 * stolen / (busy + stolen);
         println!(
