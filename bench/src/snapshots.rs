@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - Times are those of the requests to the metadata cluster, by a client that is connected already.
-//! - "Before" and "after" are of one volume and follow each other. A volume takes turns with another one that never has a snapshot, before it has
-//!   many and afterwards: what it does of that one then counts, held against what it did of it before. What is compared is of the same round.
+//! - Writes before and after a snapshot are of one volume and follow each other at once. Where more time lies between, a volume takes turns with another
+//!   one that never has a snapshot: what it does of that one afterwards counts, held against what it did of it before.
 //! - Between any two of many snapshots every chunk is written to, as in a volume that is in use: each chunk has a layer for each of them.
 
 use std::path::Path;
@@ -97,8 +97,9 @@ pub struct Report {
     clone_ms: Vec<f64>,
     /// IOPS of each round: before and after a snapshot.
     writes: Vec<[f64; 2]>,
-    reads: Vec<[f64; 2]>,
-    /// Before one of two volumes has snapshots, and when it has [`MANY`].
+    /// Before one of two volumes has a snapshot, and afterwards.
+    reads: Vec<[Sides; 2]>,
+    /// Likewise with [`MANY`].
     many_writes: Vec<[Sides; 2]>,
     many_reads: Vec<[Sides; 2]>,
 }
@@ -110,6 +111,10 @@ type Sides = [f64; 2];
 fn shares(rounds: &[[Sides; 2]]) -> Vec<[f64; 2]> {
     let share = |[none, many]: Sides| many / none;
     rounds.iter().map(|round| round.map(share)).collect()
+}
+
+fn paired_up(before: Vec<Sides>, after: Vec<Sides>) -> Vec<[Sides; 2]> {
+    before.into_iter().zip(after).map(Into::into).collect()
 }
 
 fn percentile(sorted: &[f64], of: f64) -> f64 {
@@ -154,7 +159,7 @@ impl Report {
                 "snapshot-reads",
                 "4k random reads after a snapshot",
                 "of before",
-                &self.reads,
+                &shares(&self.reads),
                 READS_AFTER_MIN,
             ),
             kept(
@@ -194,7 +199,7 @@ impl Report {
             + &times("snapshot of 1 GiB (ms)", &self.create_ms[1])
             + &times("clone of 100 GiB (ms)", &self.clone_ms)
             + &rates("writes, before > after (IOPS)", &self.writes)
-            + &rates("reads, before > after (IOPS)", &self.reads)
+            + &rates("reads by another's, 0 > 1", &shares(&self.reads))
             + &rates("writes by another's, 0 > 500", &shares(&self.many_writes))
             + &rates("reads by another's, 0 > 500", &shares(&self.many_reads))
     }
@@ -268,13 +273,7 @@ pub fn measure(size: &Size, work: &Path) -> Result<Report> {
         bench.cluster.ashlar(&["volume", "delete", name, "--yes"])?;
     }
     println!("  before and after a snapshot");
-    let volume = bench.volume(sockets.path(), "kept", GIB)?;
-    bench.fill(&volume)?;
-    bench.before_and_after(&volume, &mut report)?;
-    drop(volume);
-    bench
-        .cluster
-        .ashlar(&["volume", "delete", "kept", "--yes"])?;
+    bench.before_and_after(sockets.path(), &mut report)?;
     println!("  {MANY} snapshots of one volume");
     bench.many(sockets.path(), &mut report)?;
     bench.cluster.discard_data();
@@ -437,13 +436,19 @@ impl Bench<'_> {
         Ok(())
     }
 
-    /// Reads while everything is home.
-    fn settled_reads(&self, volume: &Volume) -> Result<f64> {
+    /// Reads of two volumes that were written alike, while everything is home.
+    fn settled_reads(&self, volumes: &[Volume; 2]) -> Result<Vec<Sides>> {
+        for volume in volumes.iter().chain(volumes) {
+            self.iops(volume, "randwrite")?;
+        }
         self.rest();
-        self.iops(volume, "randread")
+        self.sides(volumes, "randread")
     }
 
-    fn before_and_after(&mut self, volume: &Volume, report: &mut Report) -> Result<()> {
+    fn before_and_after(&mut self, sockets: &Path, report: &mut Report) -> Result<()> {
+        let names = ["twin", "kept"];
+        let volumes = self.filled(sockets, names, GIB)?;
+        let volume = &volumes[1];
         for _ in 0..self.size.rounds {
             self.warm(volume)?;
             let before = self.iops(volume, "randwrite")?;
@@ -452,16 +457,25 @@ impl Bench<'_> {
             report.writes.push([before, after]);
             self.delete(vec![id])?;
             self.wait_gone()?;
-            // Reads of a head of which half lies in another layer.
-            let before = self.settled_reads(volume)?;
-            let (id, _) = self.snapshot(&volume.id)?;
-            self.warm(volume)?;
-            let after = self.settled_reads(volume)?;
-            report.reads.push([before, after]);
-            self.delete(vec![id])?;
-            self.wait_gone()?;
         }
-        Ok(())
+        // Reads of a head of which half lies in another layer.
+        let before = self.settled_reads(&volumes)?;
+        let (id, _) = self.snapshot(&volume.id)?;
+        report.reads = paired_up(before, self.settled_reads(&volumes)?);
+        self.delete(vec![id])?;
+        drop(volumes);
+        for name in names {
+            self.cluster.ashlar(&["volume", "delete", name, "--yes"])?;
+        }
+        self.wait_gone()
+    }
+
+    /// Two volumes that are written from end to end.
+    fn filled(&self, sockets: &Path, names: [&str; 2], bytes: u64) -> Result<[Volume; 2]> {
+        let [first, second] = names.map(|name| self.volume(sockets, name, bytes));
+        let volumes = [first?, second?];
+        volumes.iter().try_for_each(|volume| self.fill(volume))?;
+        Ok(volumes)
     }
 
     /// IOPS of two volumes, round by round.
@@ -503,22 +517,12 @@ impl Bench<'_> {
     /// What many snapshots of a volume do to it.
     fn many(&mut self, sockets: &Path, report: &mut Report) -> Result<()> {
         let bytes = self.size.chunks * CHUNK_SIZE;
-        let volumes = [
-            self.volume(sockets, "plain", bytes)?,
-            self.volume(sockets, "many", bytes)?,
-        ];
-        for volume in &volumes {
-            self.fill(volume)?;
-        }
+        let volumes = self.filled(sockets, ["plain", "many"], bytes)?;
         let [writes, reads] = self.beside(&volumes)?;
         self.take_many(&volumes[1])?;
         let [writes_after, reads_after] = self.beside(&volumes)?;
-        let pairs = |before: Vec<Sides>, after: Vec<Sides>| -> Vec<[Sides; 2]> {
-            let pairs = before.into_iter().zip(after);
-            pairs.map(|(before, after)| [before, after]).collect()
-        };
-        report.many_writes = pairs(writes, writes_after);
-        report.many_reads = pairs(reads, reads_after);
+        report.many_writes = paired_up(writes, writes_after);
+        report.many_reads = paired_up(reads, reads_after);
         Ok(())
     }
 
