@@ -6,10 +6,13 @@
 //!   one that never has a snapshot: what it does of that one afterwards counts, held against what it did of it before.
 //! - Between any two of many snapshots every chunk is written to, as in a volume that is in use: each chunk has a layer for each of them.
 
+mod results;
+
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use ashlar_bench::machine;
 use ashlar_cli::backup::nbd::NbdClient;
 use ashlar_cli::backup::reader::Target as _;
 use ashlar_proto::ids::{BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE};
@@ -20,24 +23,16 @@ use tonic::transport::Channel;
 
 use crate::cluster::{Cluster, Server};
 use crate::fio::{self, Running, Target};
-use crate::paired::{self, in_turns};
+use crate::paired::in_turns;
 use crate::quiet;
-use crate::report::{self, Options, Row, floor_row, limit_row, number};
+use crate::report::{self, Options};
+pub use results::Report;
+use results::{Sides, Timed, paired_up};
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 /// Most bytes of a volume that the load is on.
 const HOT_BYTES_MAX: u64 = GIB;
-/// Making a snapshot must be this fast, in milliseconds (99th percentile).
-const CREATE_P99_MS_MAX: f64 = 20.0;
-/// And a clone of 100 GiB.
-const CLONE_MS_MAX: f64 = 100.0;
-/// Writes after a snapshot, of those before it.
-const WRITES_AFTER_MIN: f64 = 0.8;
-/// Reads likewise.
-const READS_AFTER_MIN: f64 = 0.95;
-/// With many snapshots, of those without any.
-const MANY_MIN: f64 = 0.9;
 const MANY: u64 = 500;
 /// Two volumes take so many turns in the time of one round: the disk changes its mood within seconds.
 const TURNS: u64 = 3;
@@ -85,123 +80,6 @@ impl Size {
                 rests: true,
             }
         }
-    }
-}
-
-/// What was measured.
-#[derive(Debug, Default, Serialize)]
-pub struct Report {
-    /// Milliseconds of CreateSnapshots under load, ascending: of a volume of 1 TiB and one of 1 GiB.
-    create_ms: [Vec<f64>; 2],
-    /// Milliseconds of CreateVolume from a snapshot, ascending.
-    clone_ms: Vec<f64>,
-    /// IOPS of each round: before and after a snapshot.
-    writes: Vec<[f64; 2]>,
-    /// Before one of two volumes has a snapshot, and afterwards.
-    reads: Vec<[Sides; 2]>,
-    /// Likewise with [`MANY`].
-    many_writes: Vec<[Sides; 2]>,
-    many_reads: Vec<[Sides; 2]>,
-}
-
-/// IOPS of a volume that never has a snapshot, and of the one beside it.
-type Sides = [f64; 2];
-
-/// What the second volume does of the first one, before and after.
-fn shares(rounds: &[[Sides; 2]]) -> Vec<[f64; 2]> {
-    let share = |[none, many]: Sides| many / none;
-    rounds.iter().map(|round| round.map(share)).collect()
-}
-
-fn paired_up(before: Vec<Sides>, after: Vec<Sides>) -> Vec<[Sides; 2]> {
-    before.into_iter().zip(after).map(Into::into).collect()
-}
-
-fn percentile(sorted: &[f64], of: f64) -> f64 {
-    let last = sorted.len().saturating_sub(1);
-    let at = (last as f64 * of).ceil() as usize;
-    sorted.get(at).copied().unwrap_or(f64::NAN)
-}
-
-impl Report {
-    /// The rows with a bar.
-    pub fn rows(&self) -> Vec<Row> {
-        let create = |id, title, index: usize| {
-            let p99 = percentile(&self.create_ms[index], 0.99);
-            limit_row(id, title, "ms", p99, CREATE_P99_MS_MAX)
-        };
-        let kept = |id, title, unit, rounds: &[[f64; 2]], least| {
-            let ratio = paired::ratio(rounds.iter().copied());
-            floor_row(id, title, unit, ratio, least)
-        };
-        vec![
-            create(
-                "snapshot-1t-p99",
-                "snapshot of 1 TiB (1 GiB written), 4k writes, p99",
-                0,
-            ),
-            create("snapshot-1g-p99", "snapshot of 1 GiB, 4k writes, p99", 1),
-            limit_row(
-                "clone-100g",
-                "clone of 100 GiB with data in each chunk, slowest",
-                "ms",
-                percentile(&self.clone_ms, 1.0),
-                CLONE_MS_MAX,
-            ),
-            kept(
-                "snapshot-writes",
-                "4k random writes after a snapshot",
-                "of before",
-                &self.writes,
-                WRITES_AFTER_MIN,
-            ),
-            kept(
-                "snapshot-reads",
-                "4k random reads after a snapshot",
-                "of before",
-                &shares(&self.reads),
-                READS_AFTER_MIN,
-            ),
-            kept(
-                "snapshots-500-writes",
-                "4k random writes with 500 layers in each chunk",
-                "of none",
-                &shares(&self.many_writes),
-                MANY_MIN,
-            ),
-            kept(
-                "snapshots-500-reads",
-                "4k random reads with 500 layers in each chunk",
-                "of none",
-                &shares(&self.many_reads),
-                MANY_MIN,
-            ),
-        ]
-    }
-
-    /// All of it, for people.
-    pub fn table(&self) -> String {
-        let times = |name: &str, ms: &[f64]| {
-            let [p50, p90, p99, max] = [0.5, 0.9, 0.99, 1.0].map(|of| number(percentile(ms, of)));
-            format!(
-                "{name:<34} {:>6}  p50 {p50}  p90 {p90}  p99 {p99}  slowest {max}\n",
-                ms.len()
-            )
-        };
-        let rates = |name: &str, rounds: &[[f64; 2]]| {
-            let shown: Vec<String> = rounds
-                .iter()
-                .map(|[a, b]| format!("{} > {}", number(*a), number(*b)))
-                .collect();
-            format!("{name:<34} {}\n", shown.join(", "))
-        };
-        times("snapshot of 1 TiB (ms)", &self.create_ms[0])
-            + &times("snapshot of 1 GiB (ms)", &self.create_ms[1])
-            + &times("clone of 100 GiB (ms)", &self.clone_ms)
-            + &rates("writes, before > after (IOPS)", &self.writes)
-            + &rates("reads by another's, 0 > 1", &shares(&self.reads))
-            + &rates("writes by another's, 0 > 500", &shares(&self.many_writes))
-            + &rates("reads by another's, 0 > 500", &shares(&self.many_reads))
     }
 }
 
@@ -267,7 +145,7 @@ pub fn measure(size: &Size, work: &Path) -> Result<Report> {
         println!("  snapshots of {} GiB", bytes / GIB);
         let volume = bench.volume(sockets.path(), name, *bytes)?;
         bench.fill(&volume)?;
-        report.create_ms[index] = bench.under_load(&volume)?;
+        report.creations[index] = bench.under_load(&volume)?;
         // With it goes what its snapshots left: nobody has to wait until that is merged.
         drop(volume);
         bench.cluster.ashlar(&["volume", "delete", name, "--yes"])?;
@@ -401,7 +279,7 @@ impl Bench<'_> {
     }
 
     /// Snapshots of a volume that is written at depth 32; their times, ascending.
-    fn under_load(&mut self, volume: &Volume) -> Result<Vec<f64>> {
+    fn under_load(&mut self, volume: &Volume) -> Result<Vec<Timed>> {
         let load = Self::options(&volume.target, "randwrite", &Self::load(volume, 3600));
         let mut times = Vec::new();
         while times.len() < self.size.snapshots {
@@ -410,14 +288,16 @@ impl Bench<'_> {
             let mut fio = Running::start(self.work, "load", &load)?;
             std::thread::sleep(Duration::from_secs(1));
             for _ in 0..IN_A_ROW.min(self.size.snapshots - times.len()) {
-                let (id, took) = self.snapshot(&volume.id)?;
-                times.push(took);
+                let [_, stolen] = machine::busy_and_stolen();
+                let (id, ms) = self.snapshot(&volume.id)?;
+                let stolen_ms = (machine::busy_and_stolen()[1] - stolen) * 1e3;
+                times.push(Timed { ms, stolen_ms });
                 self.delete(vec![id])?;
                 std::thread::sleep(PAUSE);
                 ensure!(!fio.has_ended()?, "fio ended under snapshots");
             }
         }
-        times.sort_by(f64::total_cmp);
+        times.sort_by(|a, b| a.ms.total_cmp(&b.ms));
         Ok(times)
     }
 

@@ -1,0 +1,159 @@
+//! What was measured of snapshots and clones, and its bars.
+//!
+//! Invariant: what the host took of the processors is shown beside the slowest snapshots, and excuses none of them.
+
+use serde::Serialize;
+
+use crate::paired;
+use crate::report::{Row, floor_row, limit_row, number};
+
+/// Making a snapshot must be this fast, in milliseconds (99th percentile).
+const CREATE_P99_MS_MAX: f64 = 20.0;
+/// And a clone of 100 GiB.
+const CLONE_MS_MAX: f64 = 100.0;
+/// Writes after a snapshot, of those before it.
+const WRITES_AFTER_MIN: f64 = 0.8;
+/// Reads likewise.
+const READS_AFTER_MIN: f64 = 0.95;
+/// With many snapshots, of those without any.
+const MANY_MIN: f64 = 0.9;
+/// So many of the slowest snapshots are shown one by one.
+const SLOWEST: usize = 5;
+
+/// The making of one snapshot.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(super) struct Timed {
+    pub(super) ms: f64,
+    /// What the host of a virtual machine kept all its processors waiting meanwhile; the kernel tells it in steps of 10 ms.
+    pub(super) stolen_ms: f64,
+}
+
+/// What was measured.
+#[derive(Debug, Default, Serialize)]
+pub struct Report {
+    /// CreateSnapshots under load, the slowest last: of a volume of 1 TiB and one of 1 GiB.
+    pub(super) creations: [Vec<Timed>; 2],
+    /// Milliseconds of CreateVolume from a snapshot, ascending.
+    pub(super) clone_ms: Vec<f64>,
+    /// IOPS of each round: before and after a snapshot.
+    pub(super) writes: Vec<[f64; 2]>,
+    /// Before one of two volumes has a snapshot, and afterwards.
+    pub(super) reads: Vec<[Sides; 2]>,
+    /// Likewise with [`MANY`](super::MANY).
+    pub(super) many_writes: Vec<[Sides; 2]>,
+    pub(super) many_reads: Vec<[Sides; 2]>,
+}
+
+/// IOPS of a volume that never has a snapshot, and of the one beside it.
+pub(super) type Sides = [f64; 2];
+
+/// What the second volume does of the first one, before and after.
+fn shares(rounds: &[[Sides; 2]]) -> Vec<[f64; 2]> {
+    let share = |[none, many]: Sides| many / none;
+    rounds.iter().map(|round| round.map(share)).collect()
+}
+
+pub(super) fn paired_up(before: Vec<Sides>, after: Vec<Sides>) -> Vec<[Sides; 2]> {
+    before.into_iter().zip(after).map(Into::into).collect()
+}
+
+fn percentile(sorted: &[f64], of: f64) -> f64 {
+    let last = sorted.len().saturating_sub(1);
+    let at = (last as f64 * of).ceil() as usize;
+    sorted.get(at).copied().unwrap_or(f64::NAN)
+}
+
+impl Report {
+    fn create_ms(&self, index: usize) -> Vec<f64> {
+        self.creations[index].iter().map(|timed| timed.ms).collect()
+    }
+
+    fn slowest(&self, index: usize) -> String {
+        let slowest = self.creations[index].iter().rev().take(SLOWEST);
+        let shown = slowest.map(|timed| format!("{} ({:.0})", number(timed.ms), timed.stolen_ms));
+        let shown = shown.collect::<Vec<_>>().join(", ");
+        format!("{:<34} {shown}\n", "  slowest (ms taken by the host)")
+    }
+
+    /// The rows with a bar.
+    pub fn rows(&self) -> Vec<Row> {
+        let create = |id, title, index: usize| {
+            let p99 = percentile(&self.create_ms(index), 0.99);
+            limit_row(id, title, "ms", p99, CREATE_P99_MS_MAX)
+        };
+        let kept = |id, title, unit, rounds: &[[f64; 2]], least| {
+            let ratio = paired::ratio(rounds.iter().copied());
+            floor_row(id, title, unit, ratio, least)
+        };
+        vec![
+            create(
+                "snapshot-1t-p99",
+                "snapshot of 1 TiB (1 GiB written), 4k writes, p99",
+                0,
+            ),
+            create("snapshot-1g-p99", "snapshot of 1 GiB, 4k writes, p99", 1),
+            limit_row(
+                "clone-100g",
+                "clone of 100 GiB with data in each chunk, slowest",
+                "ms",
+                percentile(&self.clone_ms, 1.0),
+                CLONE_MS_MAX,
+            ),
+            kept(
+                "snapshot-writes",
+                "4k random writes after a snapshot",
+                "of before",
+                &self.writes,
+                WRITES_AFTER_MIN,
+            ),
+            kept(
+                "snapshot-reads",
+                "4k random reads after a snapshot",
+                "of before",
+                &shares(&self.reads),
+                READS_AFTER_MIN,
+            ),
+            kept(
+                "snapshots-500-writes",
+                "4k random writes with 500 layers in each chunk",
+                "of none",
+                &shares(&self.many_writes),
+                MANY_MIN,
+            ),
+            kept(
+                "snapshots-500-reads",
+                "4k random reads with 500 layers in each chunk",
+                "of none",
+                &shares(&self.many_reads),
+                MANY_MIN,
+            ),
+        ]
+    }
+
+    /// All of it, for people.
+    pub fn table(&self) -> String {
+        let times = |name: &str, ms: &[f64]| {
+            let [p50, p90, p99, max] = [0.5, 0.9, 0.99, 1.0].map(|of| number(percentile(ms, of)));
+            format!(
+                "{name:<34} {:>6}  p50 {p50}  p90 {p90}  p99 {p99}  slowest {max}\n",
+                ms.len()
+            )
+        };
+        let rates = |name: &str, rounds: &[[f64; 2]]| {
+            let shown: Vec<String> = rounds
+                .iter()
+                .map(|[a, b]| format!("{} > {}", number(*a), number(*b)))
+                .collect();
+            format!("{name:<34} {}\n", shown.join(", "))
+        };
+        times("snapshot of 1 TiB (ms)", &self.create_ms(0))
+            + &self.slowest(0)
+            + &times("snapshot of 1 GiB (ms)", &self.create_ms(1))
+            + &self.slowest(1)
+            + &times("clone of 100 GiB (ms)", &self.clone_ms)
+            + &rates("writes, before > after (IOPS)", &self.writes)
+            + &rates("reads by another's, 0 > 1", &shares(&self.reads))
+            + &rates("writes by another's, 0 > 500", &shares(&self.many_writes))
+            + &rates("reads by another's, 0 > 500", &shares(&self.many_reads))
+    }
+}
