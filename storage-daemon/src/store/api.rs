@@ -67,6 +67,8 @@ pub struct StoreConfig {
     pub write_back_burst_bytes: u64,
     /// Writes of write-back, or times 16 KiB of the log, between two syncs, where a sync takes the longer the more was written.
     pub write_back_stride_min: u32,
+    /// Pages that write-back plans, places or settles between two Ticks, unless somebody waits for it.
+    pub write_back_slice_pages: usize,
     /// Write back when the log is used beyond this percentage.
     pub write_back_percent: u8,
     /// Write back what the log holds after this long without writes.
@@ -91,6 +93,7 @@ impl Default for StoreConfig {
             batch_bytes_max: 1 << 20,
             write_back_burst_bytes: 32 << 20,
             write_back_stride_min: 64,
+            write_back_slice_pages: 128,
             write_back_percent: 50,
             idle_write_back: Duration::from_millis(2000),
             marker_delay: Duration::from_millis(20),

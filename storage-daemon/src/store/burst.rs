@@ -1,7 +1,7 @@
 //! Write-back, second half: reading the log, writing pages and sectors, advancing the tail.
 //!
 //! ```text
-//! Marker -> MarkerSync -> Load -> Write -> Settle -> Sync -> Tail -> (done)
+//! Plan -> Marker -> MarkerSync -> Place -> Load -> Write -> Wait -> Sync -> Tail -> Settle
 //! ```
 //! Marker and MarkerSync are skipped when a durable marker covers the run already.
 //!
@@ -9,7 +9,7 @@
 //! - Sectors, data and everything up to `wait` are durable before the superblock names the new tail; the
 //!   freed part of the log and freed pages are reused only after that superblock is durable.
 //! - A page is changed in place only block by block, and only blocks that the log still holds.
-//! - The overlay hides a page until the burst is finished.
+//! - The overlay hides a page until it is settled (`settling`).
 //! - What cannot be read, of the log or of page metadata, is bad from then on: only after it was tried again later (`retries`).
 
 use ashlar_platform::clock::Time;
@@ -22,7 +22,7 @@ use smallvec::SmallVec;
 
 use super::api::StoreCommand;
 use super::cache::{Lookup, SECTORS_PER_BLOCK};
-use super::index::{NO_PAGE, PageKey};
+use super::index::PageKey;
 use super::plans::{BlockPlan, PagePlan};
 use super::replica::Home;
 use super::retries::RETRIES_MAX;
@@ -52,6 +52,13 @@ impl Store {
         let Some(mut burst) = self.burst.active.take() else {
             return;
         };
+        if burst.stage == Stage::Plan {
+            self.plan_burst(&mut burst, out);
+        }
+        if burst.stage == Stage::Place && self.place_pages(&mut burst) {
+            Self::plan_loading(&mut burst);
+            burst.stage = Stage::Load;
+        }
         match burst.stage {
             Stage::Marker if self.log.completed >= burst.wait => {
                 burst.stage = Stage::MarkerSync;
@@ -59,7 +66,7 @@ impl Store {
                 return self.want_sync(SyncAction::WriteBack, out);
             }
             Stage::Load => self.load_burst(&mut burst, out),
-            Stage::Settle if self.log.completed >= burst.wait => {
+            Stage::Wait if self.log.completed >= burst.wait => {
                 burst.stage = Stage::Sync;
                 self.burst.active = Some(burst);
                 if planted(PlantedBug::TailBeforeHomes) {
@@ -72,13 +79,13 @@ impl Store {
         if burst.stage == Stage::Write && self.rests_until().is_none() {
             self.issue_writes(&mut burst, out);
             match (burst.outstanding, burst.writes.is_empty()) {
-                (0, true) => burst.stage = Stage::Settle,
+                (0, true) => burst.stage = Stage::Wait,
                 // The stride is over.
                 (0, false) => self.sync.want_any(),
                 _ => {}
             }
         }
-        let again = burst.stage == Stage::Settle && self.log.completed >= burst.wait;
+        let again = burst.stage == Stage::Wait && self.log.completed >= burst.wait;
         self.burst.active = Some(burst);
         if again {
             self.pump_burst(out);
@@ -97,9 +104,10 @@ impl Store {
         };
         match burst.stage {
             Stage::MarkerSync => {
-                burst.stage = Stage::Load;
+                burst.stage = Stage::Place;
                 self.pump_burst(out);
             }
+            Stage::Tail => burst.stage = Stage::Settle,
             Stage::Sync => {
                 burst.stage = Stage::Tail;
                 let end = burst.end;
@@ -115,14 +123,6 @@ impl Store {
     }
 
     fn load_burst(&mut self, burst: &mut Burst, out: &mut Vec<StoreCommand>) {
-        if !burst.loading {
-            // Once: this runs at every event while sectors are loaded.
-            if !self.allocate_pages(burst) {
-                return;
-            }
-            burst.loading = true;
-            self.plan_loading(burst);
-        }
         self.read_log(burst, out);
         while burst.missing.len() < READS_IN_FLIGHT_MAX + self.retries.count()
             && let Some(block) = burst.unasked.pop()
@@ -143,59 +143,42 @@ impl Store {
         }
     }
 
-    /// Marks the pages that get a home and had none, before anybody writes to them again.
-    pub(super) fn mark_homeless(&mut self, burst: &Burst) {
-        for (key, plan) in burst.pages.iter() {
-            let holds = |(_, _, b): &(u8, u64, BlockPlan)| !matches!(b, BlockPlan::Erased);
-            let replica = self.index.by_slot(key.slot);
-            if plan.adopt.is_none()
-                && plan.blocks.iter().any(holds)
-                && replica.is_some_and(|r| r.home(key).is_none())
-                && let Some(logged) = self.index.pages.get_mut(&key)
-            {
-                logged.going_home = true;
+    /// Finds a page for every plan that needs one, and notes what has to be read for each. False while that is put off, or the high-water mark has to
+    /// rise first.
+    fn place_pages(&mut self, burst: &mut Burst) -> bool {
+        while let Some((key, plan)) = burst.pages.get_mut(burst.placed) {
+            if !self.slice_takes(1) {
+                return false;
             }
-        }
-    }
-
-    /// Finds a page for every plan that needs one; false while the high-water mark has to rise first.
-    fn allocate_pages(&mut self, burst: &mut Burst) -> bool {
-        for place in 0..burst.pages.len() {
-            let Some((key, plan)) = burst.pages.get_mut(place) else {
-                break;
-            };
-            let logged = self.index.pages.get_mut(&key);
-            let Some(logged) = logged.filter(|r| r.going_home && plan.allocated.is_none()) else {
-                continue;
-            };
-            let page = if logged.reserved {
-                self.allocator.allocate_reserved()
-            } else {
-                self.allocator.allocate_unreserved()
-            };
-            let Some(page) = page else { return false };
-            logged.reserved = false;
-            plan.allocated = Some(page);
+            if let Some(logged) = self.index.pages.get_mut(&key).filter(|r| r.going_home) {
+                let page = if logged.reserved {
+                    self.allocator.allocate_reserved()
+                } else {
+                    self.allocator.allocate_unreserved()
+                };
+                let Some(page) = page else { return false };
+                logged.reserved = false;
+                plan.allocated = Some(page);
+            }
+            let home = self.index.by_slot(key.slot).and_then(|r| r.home(key));
+            let adopt = plan.adopt.as_ref().map(|a| a.physical);
+            let pages = [home, adopt, plan.allocated].into_iter().flatten();
+            let sectors = pages.map(|page| page / SECTORS_PER_BLOCK);
+            burst.unasked.extend(sectors);
+            let offsets = plan.blocks.iter().filter_map(|(_, _, b)| match b {
+                BlockPlan::Data { log_offset, .. } => Some(*log_offset),
+                _ => None,
+            });
+            burst.offsets.extend(offsets);
+            burst.placed += 1;
         }
         true
     }
 
-    fn plan_loading(&self, burst: &mut Burst) {
-        let mut offsets: Vec<u64> = Vec::new();
-        let mut sectors: Vec<u32> = Vec::new();
-        for (key, plan) in burst.pages.iter() {
-            let home = self.index.by_slot(key.slot).and_then(|r| r.home(key));
-            let adopt = plan.adopt.as_ref().map(|a| a.physical);
-            let pages = [home, adopt, plan.allocated].into_iter().flatten();
-            sectors.extend(pages.map(|page| page / SECTORS_PER_BLOCK));
-            offsets.extend(plan.blocks.iter().filter_map(|(_, _, b)| match b {
-                BlockPlan::Data { log_offset, .. } => Some(*log_offset),
-                _ => None,
-            }));
-        }
-        sectors.sort_unstable_by(|a, b| b.cmp(a));
-        sectors.dedup();
-        burst.unasked = sectors;
+    fn plan_loading(burst: &mut Burst) {
+        burst.unasked.sort_unstable_by(|a, b| b.cmp(a));
+        burst.unasked.dedup();
+        let mut offsets = std::mem::take(&mut burst.offsets);
         offsets.sort_unstable();
         for offset in offsets {
             let block = BLOCK_SIZE as u64;
@@ -461,7 +444,7 @@ impl Store {
         if empty {
             left.push(physical);
         }
-        burst.outcomes.push(Outcome {
+        burst.outcomes.push_back(Outcome {
             key,
             home: (!empty).then(|| Home::new(physical, &blocks)),
             left,
@@ -506,87 +489,6 @@ impl Store {
     pub(super) fn on_burst_write(&mut self) {
         if let Some(burst) = self.burst.active.as_mut() {
             burst.outstanding -= 1;
-        }
-    }
-
-    /// The new tail is durable: what was freed may be used again.
-    pub(super) fn finish_burst(&mut self, out: &mut Vec<StoreCommand>) {
-        let Some(burst) = self.burst.active.take() else {
-            return;
-        };
-        // Both are in the order of keys; a page may have no outcome.
-        let mut outcomes = burst.outcomes.iter().peekable();
-        for (key, plan) in burst.pages.iter() {
-            let outcome = outcomes.next_if(|o| o.key == key);
-            let home = outcome.and_then(|o| o.home);
-            self.index.settle(key, plan, home, &mut self.allocator);
-            if let Some(outcome) = outcome {
-                self.release_left(outcome);
-            }
-        }
-        for &(slot, chunk, layer) in &burst.touched {
-            let replica = self.index.by_slot_mut(slot);
-            let Some(l) = replica.and_then(|r| r.layer_mut(chunk, layer)) else {
-                continue;
-            };
-            let tombstones = &mut l.tombstones;
-            let before = tombstones.len();
-            tombstones.forget(burst.end);
-            let forgotten = before - tombstones.len();
-            self.index.tombstones -= forgotten as u64;
-        }
-        for page in burst.dead.iter().chain(&burst.orphans) {
-            self.allocator.release(*page);
-        }
-        for block in burst.pinned {
-            self.cache.unpin(block);
-        }
-        self.log.free_to(burst.end);
-        self.burst_ends();
-        self.stats.write_backs += 1;
-        self.merge.wake();
-        self.drain_queue(out);
-    }
-
-    /// Gives back pages that were left. A page that is empty on disk, but that newer records in the log
-    /// count on, stays home.
-    fn release_left(&mut self, outcome: &Outcome) {
-        let key = outcome.key;
-        for page in &outcome.left {
-            let Some(replica) = self.index.by_slot_mut(key.slot) else {
-                continue;
-            };
-            if replica.home(key) == Some(*page) {
-                let counted_on = self
-                    .index
-                    .pages
-                    .get(&key)
-                    .is_some_and(|r| r.redirect == NO_PAGE);
-                let Some(replica) = self.index.by_slot_mut(key.slot) else {
-                    continue;
-                };
-                if counted_on {
-                    let nothing = [PageBlock::default(); BLOCKS_PER_PAGE as usize];
-                    replica.set_home(key, Home::new(*page, &nothing));
-                    continue;
-                }
-                replica.clear_home(key);
-            }
-            if !planted(PlantedBug::PagesLeak) {
-                self.allocator.release(*page);
-            }
-            self.promise_again(key);
-        }
-    }
-
-    /// Newer records in the log counted on a fresh page that turned out empty, and never became home: they are promised
-    /// another one, as an opening would. There is one, as this one was just given back.
-    fn promise_again(&mut self, key: PageKey) {
-        if self.index.needs_reservation(key)
-            && let Some(page) = self.index.pages.get_mut(&key)
-        {
-            page.reserved = true;
-            self.allocator.reserve();
         }
     }
 }

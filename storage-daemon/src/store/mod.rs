@@ -11,7 +11,7 @@
 //! | `sectors`, `retries` | requests that wait for page metadata; reads that failed and are tried again |
 //! | `sync` | flushes, grouped fdatasync, the superblock |
 //! | `staging` | whole pages, written before they are logged |
-//! | `writeback`, `burst`, `plans`, `stride` | from the log to the home pages |
+//! | `writeback`, `burst`, `settling`, `plans`, `slices`, `stride` | from the log to the home pages |
 //! | `recovery`, `recovery_slots`, `recovery_log`, `replay` | opening a disk |
 //! | `space` | high-water mark, pages given back later |
 //! | `shutdown` | the two ends: closed cleanly, and poisoned |
@@ -56,7 +56,9 @@ mod replica;
 mod resolve;
 mod retries;
 mod sectors;
+mod settling;
 mod shutdown;
+mod slices;
 mod space;
 mod staging;
 mod stride;
@@ -257,7 +259,10 @@ impl Store {
                 }
             }
             StoreEvent::Disk(completion) => self.on_disk(completion, out),
-            StoreEvent::Tick => self.close_wanted = true,
+            StoreEvent::Tick => {
+                self.close_wanted = true;
+                self.burst.slice = slices::Slice::default();
+            }
         }
         self.pump(out);
     }
@@ -281,7 +286,7 @@ impl Store {
         let flatten = self.flattening.deadline(self.now);
         [
             idle,
-            self.rests_until().filter(|_| !self.burst.is_idle()),
+            self.burst_deadline(),
             self.marker_deadline,
             self.discard.age_at,
             merge,
@@ -513,6 +518,7 @@ impl Store {
                 self.recovery_pump(out);
             }
             Phase::Ready | Phase::Closing(_) => {
+                self.pump_settling(out);
                 self.pump_retries(out);
                 self.release_deferred();
                 self.check_marker(out);

@@ -64,8 +64,8 @@ impl Plans {
         self.order.len()
     }
 
-    pub(super) fn contains(&self, key: PageKey) -> bool {
-        self.places.contains_key(&key)
+    pub(super) fn find(&self, key: PageKey) -> Option<&PagePlan> {
+        self.places.get(&key).map(|&at| &self.plans[at as usize])
     }
 
     /// The plan of a page, which may be a new one.
@@ -94,10 +94,6 @@ impl Plans {
         let &(key, at) = self.order.get(place)?;
         Some((key, &mut self.plans[at as usize]))
     }
-
-    pub(super) fn iter(&self) -> impl Iterator<Item = (PageKey, &PagePlan)> {
-        (0..self.len()).filter_map(|place| self.get(place))
-    }
 }
 
 #[cfg(test)]
@@ -118,8 +114,9 @@ mod tests {
             plan.allocated = Some(plan.allocated.unwrap_or(10 * chunk) + 1);
         }
         plans.sort();
-        let found: Vec<_> = plans.iter().map(|(k, p)| (k.chunk, p.allocated)).collect();
+        let found = (0..).map_while(|place| plans.get(place));
+        let found: Vec<_> = found.map(|(k, p)| (k.chunk, p.allocated)).collect();
         assert_eq!(found, [(3, Some(32)), (7, Some(72)), (9, Some(91))]);
-        assert!(plans.contains(key(9)) && !plans.contains(key(1)));
+        assert!(plans.find(key(9)).is_some() && plans.find(key(1)).is_none());
     }
 }

@@ -172,7 +172,7 @@ impl Store {
                 self.sync.superblock_busy = false;
                 for action in std::mem::take(&mut self.sync.superblock_current) {
                     match action {
-                        SuperblockAction::TailFree => self.finish_burst(out),
+                        SuperblockAction::TailFree => self.burst_synced(out),
                         SuperblockAction::HighWater(to) => self.high_water_raised(to),
                         SuperblockAction::Admin => self.admin_advance(out),
                         SuperblockAction::Shutdown => self.shutdown_done(out),

@@ -6,6 +6,7 @@ mod homes;
 mod listings;
 mod looks;
 mod queue;
+mod slices;
 
 use std::time::Duration;
 

@@ -5,6 +5,8 @@
 //!   could discard a record whose page was already changed in place.
 //! - A record that is already superseded is not written home; the tail passes it only after the batch
 //!   that superseded it (at or below `wait`) is durable.
+//! - Records come while the run is planned, batch by batch (`slices`). To the batches before them they are as if they came after all of it, to the others
+//!   as if before. So a page is marked as going home together with its batch, and `wait` and the tombstones are looked at after the last one.
 //! - What a freed record hid at home stays hidden: where a later batch made the block absent, it becomes so at home at once. That batch may
 //!   only have a tombstone, which hides nothing newer; and a rebuild puts older versions over newer ones (R7).
 //! - Tombstones of freed records are re-logged, or forgotten when R9 allows it: at or below
@@ -27,13 +29,14 @@ use super::index::{BlockKey, NO_PAGE, PageKey, PageRef, Place};
 use super::log::{BatchInfo, RECORD_BYTES_MAX};
 use super::plans::{Adoption, BlockPlan, Plans};
 use super::replica::{Home, Layer, Replica};
+use super::slices::Slice;
 use super::sync::SyncAction;
 use super::tombstones::Extent;
 use super::{Phase, Store};
 use crate::format::{ENTRY_BYTES, Record, RecordKind};
 
-/// Pages that one burst may touch: a run of redirects takes few bytes of the log and many pages, and the
-/// disk's thread answers nobody while it plans them (some 3 ms). Fewer would mean more syncs, and more writes of sectors that lie side by side.
+/// Pages that one burst may touch: a run of redirects takes few bytes of the log and many pages, each with a plan in memory.
+/// Fewer would mean more syncs, and more writes of sectors that lie side by side.
 const BURST_PAGES_MAX: usize = 4096;
 /// Likewise blocks.
 const BURST_BLOCKS_MAX: usize = 16 * 1024;
@@ -48,16 +51,24 @@ fn pages_touched(range: BlockRange) -> usize {
     usize::from((range.end() - 1) / per_page - range.first / per_page) + 1
 }
 
+/// Pages that the records of a batch lie in; some count more than once.
+fn pages_in(batch: &BatchInfo) -> usize {
+    batch.records.iter().map(|r| pages_touched(r.range)).sum()
+}
+
 /// Where a burst is; see `burst`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Stage {
+    Plan,
     Marker,
     MarkerSync,
+    Place,
     Load,
     Write,
-    Settle,
+    Wait,
     Sync,
     Tail,
+    Settle,
 }
 
 /// A part of the log that is read back.
@@ -84,13 +95,21 @@ pub(super) struct Burst {
     /// Last batch that may have superseded something in the run.
     pub(super) wait: u64,
     pub(super) stage: Stage,
+    /// So many batches are planned.
+    pub(super) planned: usize,
+    /// The highest version of their fresh pages, whose blocks are not among the homes yet.
+    adopted: Version,
     pub(super) pages: Plans,
-    pub(super) touched: Vec<(u32, u32, u32)>,
+    /// Layers with tombstones to look after: slot, chunk and number.
+    pub(super) touched: BTreeSet<(u32, u32, u32)>,
     /// Fresh pages that a later redirect replaced.
     pub(super) dead: Vec<u32>,
     /// Fresh pages of replicas that were dropped.
     pub(super) orphans: Vec<u32>,
-    pub(super) loading: bool,
+    /// So many pages have their place.
+    pub(super) placed: usize,
+    /// Where in the log their blocks are.
+    pub(super) offsets: Vec<u64>,
     pub(super) reads: Vec<LogRead>,
     /// Those of them that are not asked for yet.
     pub(super) unread: Range<u32>,
@@ -103,20 +122,26 @@ pub(super) struct Burst {
     pub(super) dirty: BTreeSet<u32>,
     pub(super) pinned: Vec<u32>,
     pub(super) writes: VecDeque<(u64, SmallVec<[Bytes; 4]>)>,
-    pub(super) outcomes: Vec<Outcome>,
+    /// In the order of keys; a page may have none.
+    pub(super) outcomes: VecDeque<Outcome>,
+    /// So many pages are settled.
+    pub(super) settled: usize,
 }
 
 impl Burst {
-    pub(super) fn new(end: u64) -> Self {
+    fn new(end: u64) -> Self {
         Self {
             end,
             wait: end,
-            stage: Stage::Marker,
+            stage: Stage::Plan,
+            planned: 0,
+            adopted: Version::ZERO,
             pages: Plans::default(),
-            touched: Vec::new(),
+            touched: BTreeSet::new(),
             dead: Vec::new(),
             orphans: Vec::new(),
-            loading: false,
+            placed: 0,
+            offsets: Vec::new(),
             reads: Vec::new(),
             unread: 0..0,
             outstanding: 0,
@@ -126,7 +151,8 @@ impl Burst {
             dirty: BTreeSet::new(),
             pinned: Vec::new(),
             writes: VecDeque::new(),
-            outcomes: Vec::new(),
+            outcomes: VecDeque::new(),
+            settled: 0,
         }
     }
 
@@ -207,6 +233,7 @@ fn plan_absent(
 pub(super) struct BurstState {
     pub(super) active: Option<Box<Burst>>,
     pub(super) count: u64,
+    pub(super) slice: Slice,
 }
 
 impl BurstState {
@@ -282,21 +309,19 @@ impl Store {
             return;
         }
         self.burst_begins(front);
-        self.plan_burst(out);
+        self.burst.count += 1;
+        self.burst.active = Some(Box::new(Burst::new(self.end_of_run())));
     }
 
-    fn plan_burst(&mut self, out: &mut Vec<StoreCommand>) {
+    /// The last batch that a burst would free.
+    fn end_of_run(&self) -> u64 {
         let limit = self.config.write_back_burst_bytes.min(self.log.bytes / 4);
         let mut bytes = 0;
         let (mut pages, mut blocks) = (0, 0);
         let mut end = 0;
         for b in &self.log.batches {
             bytes += b.used;
-            pages += b
-                .records
-                .iter()
-                .map(|r| pages_touched(r.range))
-                .sum::<usize>();
+            pages += pages_in(b);
             blocks += b
                 .records
                 .iter()
@@ -308,16 +333,30 @@ impl Store {
             }
             end = b.sequence;
         }
-        self.burst.count += 1;
-        let mut burst = Box::new(Burst::new(end));
-        let touched = self.plan_pages(&mut burst);
-        self.plan_tombstones(&mut burst, &touched);
+        end
+    }
+
+    /// Goes on with planning; at its end the burst has the next stage.
+    pub(super) fn plan_burst(&mut self, burst: &mut Burst, out: &mut Vec<StoreCommand>) {
+        let end = burst.end;
+        let mut seen = Vec::new();
+        while let Some(batch) = self.log.batches.get(burst.planned)
+            && batch.sequence <= end
+        {
+            if !self.slice_takes(pages_in(batch)) {
+                return;
+            }
+            self.plan_batch(burst, &self.log.batches[burst.planned], &mut seen);
+            for key in seen.drain(..) {
+                self.mark_homeless(key, burst);
+            }
+            burst.planned += 1;
+        }
+        self.plan_tombstones(burst);
         burst.pages.sort();
-        self.mark_homeless(&burst);
-        burst.touched = touched.into_iter().collect();
         // Records of our own go into the open batch, or into several from it on; everything superseded so far lies at
         // or below the last of them.
-        self.relog_tombstones(&burst, out);
+        self.relog_tombstones(burst, out);
         self.append_watermarks(end, out);
         let marked = self.log.marker >= end;
         if !marked {
@@ -330,92 +369,94 @@ impl Store {
         } else {
             self.log.last_sequence
         };
-        burst.stage = if marked { Stage::Load } else { Stage::Marker };
-        self.burst.active = Some(burst);
+        burst.stage = if marked { Stage::Place } else { Stage::Marker };
     }
 
-    /// Plans what the live records of the run mean; returns the layers with tombstones to look after.
-    fn plan_pages(&mut self, burst: &mut Burst) -> BTreeSet<(u32, u32, u32)> {
-        let mut touched = BTreeSet::new();
-        // Of pages that go home with this burst: their blocks are not among the homes yet.
-        let mut adopted = Version::ZERO;
-        for batch in self
-            .log
-            .batches
-            .iter()
-            .take_while(|b| b.sequence <= burst.end)
-        {
-            for record in &batch.records {
-                let Some(&slot) = self.index.by_number.get(&record.replica) else {
-                    if let RecordKind::Redirect { physical, .. } = record.kind {
-                        burst.orphans.push(physical);
-                    }
-                    continue;
-                };
-                let (chunk, layer) = (record.range.chunk.0, record.layer.0);
-                let key = |block| BlockKey {
-                    slot,
-                    chunk,
-                    layer,
-                    block,
-                };
-                match &record.kind {
-                    RecordKind::Watermark { .. } => continue,
-                    RecordKind::Trim => {
-                        touched.insert((slot, chunk, layer));
-                    }
-                    RecordKind::Redirect {
-                        physical,
-                        checksums,
-                    } => {
-                        let page = key(record.range.first).page();
-                        let current = self.index.pages.get(&page).map_or(NO_PAGE, |r| r.redirect);
-                        if current == *physical {
-                            let adopt = Adoption {
-                                physical: *physical,
-                                version: record.version,
-                                checksums: *checksums,
-                            };
-                            burst.pages.of(page).adopt = Some(adopt);
-                            adopted = adopted.max(record.version);
-                        } else if self.index.by_slot(slot).and_then(|r| r.home(page))
-                            != Some(*physical)
-                        {
-                            // As a home (an interrupted burst adopted it) it is left like any home.
-                            burst.dead.push(*physical);
-                        }
-                    }
-                    RecordKind::Data(_)
-                    | RecordKind::Erase
-                    | RecordKind::Bad
-                    | RecordKind::BadUnversioned => {}
+    /// Plans what the live records of a batch mean, and adds the pages that it looked at to `seen`.
+    fn plan_batch(&self, burst: &mut Burst, batch: &BatchInfo, seen: &mut Vec<PageKey>) {
+        for record in &batch.records {
+            let Some(&slot) = self.index.by_number.get(&record.replica) else {
+                if let RecordKind::Redirect { physical, .. } = record.kind {
+                    burst.orphans.push(physical);
                 }
-                // Beneath what clients write there is nothing newer, and a tombstone does not hide that.
-                let replica = self.index.by_slot(slot);
-                let hides_newer = !matches!(record.kind, RecordKind::Trim)
-                    && replica.is_some_and(|r| record.version < r.home_highest.max(adopted));
-                let mut block = record.range.first;
-                while block < record.range.end() {
-                    let per_page = BLOCKS_PER_PAGE as u16;
-                    let end = ((block / per_page + 1) * per_page).min(record.range.end());
-                    let page = key(block).page();
-                    if let Some(logged) = self.index.pages.get(&page) {
-                        plan_blocks(&mut burst.pages, page, block..end, logged, batch);
-                        if hides_newer {
-                            let batches = (batch.sequence, burst.end);
-                            plan_absent(&mut burst.pages, page, block..end, logged, batches);
-                        }
-                    }
-                    block = end;
+                continue;
+            };
+            let (chunk, layer) = (record.range.chunk.0, record.layer.0);
+            let key = |block| BlockKey {
+                slot,
+                chunk,
+                layer,
+                block,
+            };
+            match &record.kind {
+                RecordKind::Watermark { .. } => continue,
+                RecordKind::Trim => {
+                    burst.touched.insert((slot, chunk, layer));
                 }
+                RecordKind::Redirect {
+                    physical,
+                    checksums,
+                } => {
+                    let page = key(record.range.first).page();
+                    let current = self.index.pages.get(&page).map_or(NO_PAGE, |r| r.redirect);
+                    if current == *physical {
+                        let adopt = Adoption {
+                            physical: *physical,
+                            version: record.version,
+                            checksums: *checksums,
+                        };
+                        burst.pages.of(page).adopt = Some(adopt);
+                        burst.adopted = burst.adopted.max(record.version);
+                    } else if self.index.by_slot(slot).and_then(|r| r.home(page)) != Some(*physical)
+                    {
+                        // As a home (an interrupted burst adopted it) it is left like any home.
+                        burst.dead.push(*physical);
+                    }
+                }
+                RecordKind::Data(_)
+                | RecordKind::Erase
+                | RecordKind::Bad
+                | RecordKind::BadUnversioned => {}
+            }
+            // Beneath what clients write there is nothing newer, and a tombstone does not hide that.
+            let replica = self.index.by_slot(slot);
+            let hides_newer = !matches!(record.kind, RecordKind::Trim)
+                && replica.is_some_and(|r| record.version < r.home_highest.max(burst.adopted));
+            let mut block = record.range.first;
+            while block < record.range.end() {
+                let per_page = BLOCKS_PER_PAGE as u16;
+                let end = ((block / per_page + 1) * per_page).min(record.range.end());
+                let page = key(block).page();
+                if let Some(logged) = self.index.pages.get(&page) {
+                    seen.push(page);
+                    plan_blocks(&mut burst.pages, page, block..end, logged, batch);
+                    if hides_newer {
+                        let batches = (batch.sequence, burst.end);
+                        plan_absent(&mut burst.pages, page, block..end, logged, batches);
+                    }
+                }
+                block = end;
             }
         }
-        touched
+    }
+
+    /// Marks a page if it gets a home and had none, before anybody writes to it again.
+    fn mark_homeless(&mut self, key: PageKey, burst: &Burst) {
+        let holds = |(_, _, b): &(u8, u64, BlockPlan)| !matches!(b, BlockPlan::Erased);
+        let replica = self.index.by_slot(key.slot);
+        if let Some(plan) = burst.pages.find(key)
+            && plan.adopt.is_none()
+            && plan.blocks.iter().any(holds)
+            && replica.is_some_and(|r| r.home(key).is_none())
+            && let Some(logged) = self.index.pages.get_mut(&key)
+        {
+            logged.going_home = true;
+        }
     }
 
     /// Adds the durable tombstones of the touched layers to every page beneath them.
-    fn plan_tombstones(&self, burst: &mut Burst, touched: &BTreeSet<(u32, u32, u32)>) {
-        for &(slot, chunk, layer) in touched {
+    fn plan_tombstones(&self, burst: &mut Burst) {
+        for &(slot, chunk, layer) in &burst.touched {
             let Some(l) = self.layer(slot, chunk, layer) else {
                 continue;
             };
@@ -429,7 +470,7 @@ impl Store {
                         layer,
                         page,
                     };
-                    if l.pages.get(page).is_some() || burst.pages.contains(key) {
+                    if l.pages.get(page).is_some() || burst.pages.find(key).is_some() {
                         burst.pages.of(key).tombstones.push(*e);
                     }
                 }

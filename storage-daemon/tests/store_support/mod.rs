@@ -9,6 +9,7 @@
 pub mod clones;
 mod contents;
 pub mod layers;
+mod requests;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,6 +22,7 @@ use bytes::Bytes;
 use storage_daemon::store::*;
 
 use contents::Contents;
+pub use requests::*;
 
 /// xorshift: enough randomness, the same everywhere.
 #[derive(Clone)]
@@ -309,7 +311,11 @@ impl Harness {
         Self::start_with(config(), disk, boot, seed)
     }
 
-    pub fn start_with(config: StoreConfig, disk: TestDisk, boot: u8, seed: u64) -> Self {
+    /// With an even seed requests may come between any two pages of write-back.
+    pub fn start_with(mut config: StoreConfig, disk: TestDisk, boot: u8, seed: u64) -> Self {
+        if seed.is_multiple_of(2) {
+            config.write_back_slice_pages = 1;
+        }
         let now = Time(1_000_000);
         let store = Store::open(config, disk.current.length as u64, [boot; 16], now);
         let mut h = Self {
@@ -379,17 +385,20 @@ impl Harness {
         self.step(StoreEvent::Disk(completion));
     }
 
-    /// Completes one I/O, then ends the iteration.
+    fn is_due(&self) -> bool {
+        self.store.next_deadline().is_some_and(|at| at <= self.now)
+    }
+
+    /// Completes one I/O, then ends the iteration; without any, an iteration that is due is all.
     pub fn one_io(&mut self) -> bool {
         if !self.disk.busy() {
-            return false;
+            return self.is_due().then(|| self.tick()).is_some();
         }
         let completion = self.disk.complete(&mut self.rng);
         self.now = Time(self.now.0 + 10_000);
         let opening = self.ready.is_none();
         self.step(StoreEvent::Disk(completion));
-        let due = self.store.next_deadline().is_some_and(|at| at <= self.now);
-        let goes_on = opening || due || self.disk.busy() || self.store.wants_tick();
+        let goes_on = opening || self.is_due() || self.disk.busy() || self.store.wants_tick();
         let mut out = Vec::new();
         self.store.step(self.now, StoreEvent::Tick, &mut out);
         assert!(goes_on || out.is_empty(), "it would have rested: {out:?}");
@@ -520,78 +529,5 @@ impl Harness {
         assert_eq!(self.call(StoreRequest::Shutdown), Ok(StoreReply::Done));
         assert!(self.closed);
         self.disk
-    }
-}
-
-/// What the tests write into a block at a version.
-pub fn content(chunk: u32, block: u32, version: Version) -> Vec<u8> {
-    let mut rng = Rng::new(
-        u64::from(chunk) << 40 ^ u64::from(block) << 20 ^ version.sequence.0 << 3 ^ version.epoch.0,
-    );
-    // Word by word: it is made for every block that is read.
-    let mut bytes = vec![0; BLOCK_SIZE];
-    for word in bytes.chunks_exact_mut(8) {
-        word.copy_from_slice(&rng.next().to_le_bytes());
-    }
-    bytes
-}
-
-pub fn write_of(chunk: u32, first: u32, count: u32, version: Version, layer: u32) -> wire::Write {
-    let blocks: Vec<Vec<u8>> = (first..first + count)
-        .map(|b| content(chunk, b, version))
-        .collect();
-    wire::Write {
-        range: BlockRange::new(ChunkIndex(chunk), first, count).unwrap(),
-        snapshot: SnapshotNumber(layer),
-        version,
-        durable: false,
-        checksums: blocks.iter().map(|b| crc32c::crc32c(b)).collect(),
-        data: [Bytes::from(blocks.concat())].into_iter().collect(),
-    }
-}
-
-pub fn write(chunk: u32, first: u32, count: u32, version: Version) -> StoreRequest {
-    let write = write_of(chunk, first, count, version, 0);
-    StoreRequest::Write {
-        volume: VOLUME,
-        write,
-        client: true,
-    }
-}
-
-pub fn trim(chunk: u32, first: u32, count: u32, version: Version) -> StoreRequest {
-    trim_layer(chunk, first, count, version, 0)
-}
-
-pub fn write_layer(
-    chunk: u32,
-    first: u32,
-    count: u32,
-    version: Version,
-    layer: u32,
-) -> StoreRequest {
-    StoreRequest::Write {
-        volume: VOLUME,
-        write: write_of(chunk, first, count, version, layer),
-        client: true,
-    }
-}
-
-pub fn trim_layer(
-    chunk: u32,
-    first: u32,
-    count: u32,
-    version: Version,
-    layer: u32,
-) -> StoreRequest {
-    StoreRequest::Trim {
-        volume: VOLUME,
-        trim: wire::Trim {
-            range: BlockRange::new(ChunkIndex(chunk), first, count).unwrap(),
-            snapshot: SnapshotNumber(layer),
-            version,
-            durable: false,
-        },
-        client: true,
     }
 }

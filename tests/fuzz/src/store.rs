@@ -56,6 +56,7 @@ fn config() -> StoreConfig {
         cache_bytes: 1 << 20,
         batches_in_flight_max: 3,
         write_back_burst_bytes: 64 << 10,
+        write_back_slice_pages: 1,
         write_back_percent: 30,
         discard_after: Some(Duration::from_micros(50)),
         merge_pause: Duration::from_micros(20),

@@ -283,6 +283,7 @@ pub fn clock(rng: &mut Rng, drift_ppm: u32) -> SimClock {
 fn small_store() -> StoreConfig {
     StoreConfig {
         write_back_stride_min: 16,
+        write_back_slice_pages: 1,
         cache_bytes: 64 << 10,
         batches_in_flight_max: 3,
         batch_bytes_max: 64 << 10,
