@@ -27,15 +27,16 @@ use crate::paired::in_turns;
 use crate::quiet;
 use crate::report::{self, Options};
 pub use results::Report;
-use results::{Sides, Timed, paired_up};
+use results::{Sides, Timed};
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 /// Most bytes of a volume that the load is on.
 const HOT_BYTES_MAX: u64 = GIB;
 const MANY: u64 = 500;
-/// Two volumes take so many turns in the time of one round: the disk changes its mood within seconds.
-const TURNS: u64 = 3;
+/// One turn of one of two volumes. The disk changes its mood within seconds, and a short turn is hardly less exact than a long one: what counts is
+/// how many there are.
+const TURN: Duration = Duration::from_millis(500);
 /// From a block to the one that is written in its chunk after the next snapshot: it comes to all of them, and to another page each time.
 const BLOCK_STEP: u64 = 37;
 /// Pause between snapshots under load.
@@ -204,23 +205,23 @@ impl Bench<'_> {
         Ok(())
     }
 
-    fn load(volume: &Volume, seconds: u64) -> [String; 6] {
+    fn load(volume: &Volume, time: Duration) -> [String; 6] {
         [
             "--bs=4k".into(),
             "--iodepth=32".into(),
             "--time_based".into(),
             "--norandommap".into(),
-            format!("--runtime={seconds}"),
+            format!("--runtime={}ms", time.as_millis()),
             format!("--size={}", volume.hot_bytes),
         ]
     }
 
     fn iops(&self, volume: &Volume, rw: &str) -> Result<f64> {
-        self.iops_for(self.size.seconds, volume, rw)
+        self.iops_for(Duration::from_secs(self.size.seconds), volume, rw)
     }
 
-    fn iops_for(&self, seconds: u64, volume: &Volume, rw: &str) -> Result<f64> {
-        let options = Self::options(&volume.target, rw, &Self::load(volume, seconds));
+    fn iops_for(&self, time: Duration, volume: &Volume, rw: &str) -> Result<f64> {
+        let options = Self::options(&volume.target, rw, &Self::load(volume, time));
         let jobs = fio::run(self.work, rw, &options)?;
         let job = jobs.first().context("fio reported no job")?;
         let iops = if rw == "randread" {
@@ -280,7 +281,8 @@ impl Bench<'_> {
 
     /// Snapshots of a volume that is written at depth 32; their times, ascending.
     fn under_load(&mut self, volume: &Volume) -> Result<Vec<Timed>> {
-        let load = Self::options(&volume.target, "randwrite", &Self::load(volume, 3600));
+        let load = Self::load(volume, Duration::from_secs(3600));
+        let load = Self::options(&volume.target, "randwrite", &load);
         let mut times = Vec::new();
         while times.len() < self.size.snapshots {
             self.wait_gone()?;
@@ -341,7 +343,7 @@ impl Bench<'_> {
         // Reads of a head of which half lies in another layer.
         let before = self.settled_reads(&volumes)?;
         let (id, _) = self.snapshot(&volume.id)?;
-        report.reads = paired_up(before, self.settled_reads(&volumes)?);
+        report.reads = [before, self.settled_reads(&volumes)?];
         self.delete(vec![id])?;
         drop(volumes);
         for name in names {
@@ -360,9 +362,9 @@ impl Bench<'_> {
 
     /// IOPS of two volumes, round by round.
     fn sides(&self, volumes: &[Volume; 2], rw: &str) -> Result<Vec<Sides>> {
-        let rounds = 0..self.size.rounds * TURNS as usize;
-        let seconds = self.size.seconds.div_ceil(TURNS);
-        let measure = |round| in_turns(round, |side| self.iops_for(seconds, &volumes[side], rw));
+        let turns = Duration::from_secs(self.size.seconds).as_millis() / TURN.as_millis();
+        let rounds = 0..self.size.rounds * turns as usize;
+        let measure = |round| in_turns(round, |side| self.iops_for(TURN, &volumes[side], rw));
         rounds.map(measure).collect()
     }
 
@@ -401,8 +403,8 @@ impl Bench<'_> {
         let [writes, reads] = self.beside(&volumes)?;
         self.take_many(&volumes[1])?;
         let [writes_after, reads_after] = self.beside(&volumes)?;
-        report.many_writes = paired_up(writes, writes_after);
-        report.many_reads = paired_up(reads, reads_after);
+        report.many_writes = [writes, writes_after];
+        report.many_reads = [reads, reads_after];
         Ok(())
     }
 

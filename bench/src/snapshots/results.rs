@@ -38,23 +38,33 @@ pub struct Report {
     /// IOPS of each round: before and after a snapshot.
     pub(super) writes: Vec<[f64; 2]>,
     /// Before one of two volumes has a snapshot, and afterwards.
-    pub(super) reads: Vec<[Sides; 2]>,
+    pub(super) reads: [Vec<Sides>; 2],
     /// Likewise with [`MANY`](super::MANY).
-    pub(super) many_writes: Vec<[Sides; 2]>,
-    pub(super) many_reads: Vec<[Sides; 2]>,
+    pub(super) many_writes: [Vec<Sides>; 2],
+    pub(super) many_reads: [Vec<Sides>; 2],
 }
 
 /// IOPS of a volume that never has a snapshot, and of the one beside it.
 pub(super) type Sides = [f64; 2];
 
-/// What the second volume does of the first one, before and after.
-fn shares(rounds: &[[Sides; 2]]) -> Vec<[f64; 2]> {
-    let share = |[none, many]: Sides| many / none;
-    rounds.iter().map(|round| round.map(share)).collect()
+/// What the second volume does of the first one, before and after: the medians of the rounds.
+fn shares(rounds: &[Vec<Sides>; 2]) -> [f64; 2] {
+    [0, 1].map(|when| paired::ratio(rounds[when].iter().copied()))
 }
 
-pub(super) fn paired_up(before: Vec<Sides>, after: Vec<Sides>) -> Vec<[Sides; 2]> {
-    before.into_iter().zip(after).map(Into::into).collect()
+/// Likewise for people, with the range of the middle half of the rounds.
+fn shares_line(name: &str, rounds: &[Vec<Sides>; 2]) -> String {
+    let medians = shares(rounds);
+    let [before, after] = [0, 1].map(|when| {
+        let mut all: Vec<f64> = rounds[when]
+            .iter()
+            .map(|[none, some]| some / none)
+            .collect();
+        all.sort_by(f64::total_cmp);
+        let [low, high] = [0.25, 0.75].map(|of| number(percentile(&all, of)));
+        format!("{} ({low} to {high})", number(medians[when]))
+    });
+    format!("{name:<34} {:>6}  {before} > {after}\n", rounds[0].len())
 }
 
 fn percentile(sorted: &[f64], of: f64) -> f64 {
@@ -110,21 +120,21 @@ impl Report {
                 "snapshot-reads",
                 "4k random reads after a snapshot",
                 "of before",
-                &shares(&self.reads),
+                &[shares(&self.reads)],
                 READS_AFTER_MIN,
             ),
             kept(
                 "snapshots-500-writes",
                 "4k random writes with 500 layers in each chunk",
                 "of none",
-                &shares(&self.many_writes),
+                &[shares(&self.many_writes)],
                 MANY_MIN,
             ),
             kept(
                 "snapshots-500-reads",
                 "4k random reads with 500 layers in each chunk",
                 "of none",
-                &shares(&self.many_reads),
+                &[shares(&self.many_reads)],
                 MANY_MIN,
             ),
         ]
@@ -152,8 +162,8 @@ impl Report {
             + &self.slowest(1)
             + &times("clone of 100 GiB (ms)", &self.clone_ms)
             + &rates("writes, before > after (IOPS)", &self.writes)
-            + &rates("reads by another's, 0 > 1", &shares(&self.reads))
-            + &rates("writes by another's, 0 > 500", &shares(&self.many_writes))
-            + &rates("reads by another's, 0 > 500", &shares(&self.many_reads))
+            + &shares_line("reads by another's, 0 > 1", &self.reads)
+            + &shares_line("writes by another's, 0 > 500", &self.many_writes)
+            + &shares_line("reads by another's, 0 > 500", &self.many_reads)
     }
 }
