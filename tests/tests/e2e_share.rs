@@ -184,13 +184,18 @@ impl World {
         assert_eq!(status, 0, "{output}\n{}", self.share_log(number));
     }
 
-    /// Translates the share's address to the pod on a node, for new connections, on all clients at once.
-    fn point(&mut self, number: u32) {
-        let rules = format!(
+    /// A script that translates the share's address to the pod on a node, for new connections.
+    fn translation(&self, number: u32) -> String {
+        format!(
             "iptables-legacy -t nat -F OUTPUT && iptables-legacy -t nat -A OUTPUT -d {} -j DNAT --to-destination {}",
             self.address(),
             pod(number)
-        );
+        )
+    }
+
+    /// Does that on all clients at once.
+    fn point(&mut self, number: u32) {
+        let rules = self.translation(number);
         let scripts = (1..=CLIENTS).map(|client| self.node(client).attach.node.start(&rules));
         let scripts: Vec<u32> = scripts.collect();
         for (client, script) in (1..=CLIENTS).zip(scripts) {
@@ -378,6 +383,7 @@ fn shares_live_move_and_end() {
     let world = &mut world;
     part(world, a_share_lives_on_the_kernels_server);
     part(world, a_share_lives_on_ganesha);
+    part(world, a_mount_waits_until_the_address_leads_to_the_server);
     part(
         world,
         a_frozen_server_that_wakes_up_after_its_successor_cannot_write,
@@ -528,6 +534,19 @@ fn a_share_lives_on_the_kernels_server(world: &mut World) {
 
 fn a_share_lives_on_ganesha(world: &mut World) {
     live(world, "ganesha");
+}
+
+/// As where kube-proxy is late: for longer than one try of the kernel takes, nobody answers.
+fn a_mount_waits_until_the_address_leads_to_the_server(world: &mut World) {
+    world.make("late", "$((256<<20))");
+    let server = world.serve(3, "--server kernel");
+    let (rules, r#use) = (world.translation(3), world.r#use(1));
+    let script = format!(
+        "(sleep 6; {rules}) &\nt=$(csi up {}); echo x >$t/f; sync $t/f",
+        r#use
+    );
+    world.ok(1, &script);
+    world.end(3, server);
 }
 
 fn a_server_that_is_killed_has_a_successor_on_the_same_node(world: &mut World) {

@@ -25,8 +25,11 @@ const VERSIONS: [&str; 2] = ["4.2", "4.1"];
 const TIMEOUT_DECISECONDS: u32 = 10;
 /// Further times.
 const RETRIES: u32 = 2;
-/// Time for a mount. Its server runs before it is asked for.
-const MOUNT_TIMEOUT: Duration = Duration::from_secs(45);
+/// For so long mount.nfs tries again while nobody answers (nfs(5), `retry`). One try ends after 3 s: a server runs before it is asked for, but it may be
+/// slow, or this node may not yet translate its address.
+const RETRY_MINUTES: u64 = 1;
+/// Time for a mount: more than that, so that mount.nfs says why it failed, and less than the two minutes that kubelet waits.
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(RETRY_MINUTES * 60 + 30);
 /// Time for a server to answer before a mount of it is taken away by force: longer than a successor takes.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for what was written to reach the server, before it is asked for anew; and for an unmount.
@@ -125,7 +128,7 @@ fn text(version: &str, options: &[String], read_only: bool) -> String {
         text.push(',');
     }
     text.push_str(&format!(
-        "vers={version},proto=tcp,hard,noresvport,timeo={TIMEOUT_DECISECONDS},retrans={RETRIES},retry=0"
+        "vers={version},proto=tcp,hard,noresvport,timeo={TIMEOUT_DECISECONDS},retrans={RETRIES},retry={RETRY_MINUTES}"
     ));
     if read_only {
         text.push_str(",ro");
