@@ -17,7 +17,7 @@ use crate::errors::{Error, Result};
 use crate::metrics::step;
 use crate::mounter::{self, Mount, blocking, nfs};
 use crate::rpc::{self, VolumeUsage};
-use crate::share_server::ADDRESS_KEY;
+use crate::shares::ADDRESS_KEY;
 use crate::validate::{Access, Mode, Range, signed};
 
 /// Time for a server's answer to a question about space.

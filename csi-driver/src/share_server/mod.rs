@@ -31,8 +31,6 @@ pub use claim::Claim;
 pub use layout::Layout;
 pub use options::{COMMAND, main};
 
-/// In the publish context: the IP address of a share's server.
-pub const ADDRESS_KEY: &str = "shareAddress";
 /// Where NFS is served.
 pub const NFS_PORT: u16 = 2049;
 /// A client's lease, and the time that a new server gives the clients of the one before to claim what they had. Less than 10 s the kernel
