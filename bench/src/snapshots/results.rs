@@ -47,22 +47,18 @@ pub struct Report {
 /// IOPS of a volume that never has a snapshot, and of the one beside it.
 pub(super) type Sides = [f64; 2];
 
-/// What the second volume does of the first one, before and after: the medians of the rounds.
-fn shares(rounds: &[Vec<Sides>; 2]) -> [f64; 2] {
-    [0, 1].map(|when| paired::ratio(rounds[when].iter().copied()))
+/// What the second volume does of the first one afterwards, of what it did before: by the medians of the rounds.
+fn kept([before, after]: &[Vec<Sides>; 2]) -> f64 {
+    paired::ratio(after.iter().copied()) / paired::ratio(before.iter().copied())
 }
 
-/// Likewise for people, with the range of the middle half of the rounds.
+/// Those two medians for people, with the range of the middle half of the rounds.
 fn shares_line(name: &str, rounds: &[Vec<Sides>; 2]) -> String {
-    let medians = shares(rounds);
-    let [before, after] = [0, 1].map(|when| {
-        let mut all: Vec<f64> = rounds[when]
-            .iter()
-            .map(|[none, some]| some / none)
-            .collect();
+    let [before, after] = rounds.each_ref().map(|rounds| {
+        let mut all: Vec<f64> = rounds.iter().map(|[none, some]| some / none).collect();
         all.sort_by(f64::total_cmp);
         let [low, high] = [0.25, 0.75].map(|of| number(percentile(&all, of)));
-        format!("{} ({low} to {high})", number(medians[when]))
+        format!("{} ({low} to {high})", number(paired::median(all)))
     });
     format!("{name:<34} {:>6}  {before} > {after}\n", rounds[0].len())
 }
@@ -91,10 +87,6 @@ impl Report {
             let p99 = percentile(&self.create_ms(index), 0.99);
             limit_row(id, title, "ms", p99, CREATE_P99_MS_MAX)
         };
-        let kept = |id, title, unit, rounds: &[[f64; 2]], least| {
-            let ratio = paired::ratio(rounds.iter().copied());
-            floor_row(id, title, unit, ratio, least)
-        };
         vec![
             create(
                 "snapshot-1t-p99",
@@ -109,32 +101,32 @@ impl Report {
                 percentile(&self.clone_ms, 1.0),
                 CLONE_MS_MAX,
             ),
-            kept(
+            floor_row(
                 "snapshot-writes",
                 "4k random writes after a snapshot",
                 "of before",
-                &self.writes,
+                paired::ratio(self.writes.iter().copied()),
                 WRITES_AFTER_MIN,
             ),
-            kept(
+            floor_row(
                 "snapshot-reads",
                 "4k random reads after a snapshot",
                 "of before",
-                &[shares(&self.reads)],
+                kept(&self.reads),
                 READS_AFTER_MIN,
             ),
-            kept(
+            floor_row(
                 "snapshots-500-writes",
                 "4k random writes with 500 layers in each chunk",
                 "of none",
-                &[shares(&self.many_writes)],
+                kept(&self.many_writes),
                 MANY_MIN,
             ),
-            kept(
+            floor_row(
                 "snapshots-500-reads",
                 "4k random reads with 500 layers in each chunk",
                 "of none",
-                &[shares(&self.many_reads)],
+                kept(&self.many_reads),
                 MANY_MIN,
             ),
         ]

@@ -30,12 +30,7 @@ pub fn write_of(chunk: u32, first: u32, count: u32, version: Version, layer: u32
 }
 
 pub fn write(chunk: u32, first: u32, count: u32, version: Version) -> StoreRequest {
-    let write = write_of(chunk, first, count, version, 0);
-    StoreRequest::Write {
-        volume: VOLUME,
-        write,
-        client: true,
-    }
+    write_layer(chunk, first, count, version, 0)
 }
 
 pub fn trim(chunk: u32, first: u32, count: u32, version: Version) -> StoreRequest {
