@@ -9,6 +9,7 @@
 //! - Every process that is started is stopped again: children are killed when their guard is dropped, the
 //!   cluster through `ashlar dev down`.
 
+mod calm;
 mod chart;
 mod cluster;
 mod csi;

@@ -4,6 +4,7 @@
 //! - Times are those of the requests to the metadata cluster, by a client that is connected already.
 //! - Writes before and after a snapshot are of one volume and follow each other at once. Where more time lies between, a volume takes turns with another
 //!   one that never has a snapshot: what it does of that one afterwards counts, held against what it did of it before.
+//! - A series of snapshots, and a round of reads, begins while the host is calm (`calm`). Writes do not wait for that: they would not go on as they were.
 //! - Between any two of many snapshots every chunk is written to, as in a volume that is in use: each chunk has a layer for each of them.
 
 mod results;
@@ -19,8 +20,10 @@ use ashlar_proto::ids::{BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE};
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::rpc::metadata::metadata_client::MetadataClient;
 use serde::Serialize;
+use tonic::Code;
 use tonic::transport::Channel;
 
+use crate::calm::Calm;
 use crate::cluster::{Cluster, Server};
 use crate::fio::{self, Running, Target};
 use crate::paired::in_turns;
@@ -44,6 +47,9 @@ const PAUSE: Duration = Duration::from_millis(60);
 /// Snapshots under load after which it ends until they are gone. Small writes after each take a page apiece, faster than pages come free beside them:
 /// in the end they would wait for space, and with them each snapshot.
 const IN_A_ROW: usize = 40;
+/// A snapshot is refused while a disk stands still for a second. It is asked for again for so long, after this pause.
+const AGAIN_LIMIT: Duration = Duration::from_secs(60);
+const AGAIN_PAUSE: Duration = Duration::from_millis(100);
 const GONE_LIMIT: Duration = Duration::from_secs(120);
 
 /// How much is measured.
@@ -57,6 +63,8 @@ pub struct Size {
     chunks: u64,
     /// Whether all that is compared waits until the disk is at rest, not only reads with many snapshots. Most of the time goes there.
     rests: bool,
+    /// Seconds that all waits for a calm host may take together.
+    patience_seconds: u64,
 }
 
 impl Size {
@@ -70,6 +78,7 @@ impl Size {
                 clones: 10,
                 chunks: 16,
                 rests: false,
+                patience_seconds: 0,
             }
         } else {
             Self {
@@ -79,6 +88,7 @@ impl Size {
                 clones: 20,
                 chunks: 64,
                 rests: true,
+                patience_seconds: 600,
             }
         }
     }
@@ -99,6 +109,7 @@ struct Bench<'a> {
     cluster: Cluster,
     runtime: tokio::runtime::Runtime,
     client: MetadataClient<Channel>,
+    calm: Calm,
     count: usize,
 }
 
@@ -137,11 +148,15 @@ pub fn measure(size: &Size, work: &Path) -> Result<Report> {
         cluster,
         runtime,
         client,
+        calm: Calm::new(work, Duration::from_secs(size.patience_seconds)),
         count: 0,
     };
     let mut report = Report::default();
     println!("  clones of 100 GiB");
     bench.clones(sockets.path(), &mut report)?;
+    println!("  before and after a snapshot");
+    bench.before_and_after(sockets.path(), &mut report)?;
+    // Not earlier: a virtual disk was seen to stand still for tenths of a second, most often in the minutes after it was filled with zeros.
     for (index, (name, bytes)) in [("big", 1024 * GIB), ("small", GIB)].iter().enumerate() {
         println!("  snapshots of {} GiB", bytes / GIB);
         let volume = bench.volume(sockets.path(), name, *bytes)?;
@@ -151,10 +166,9 @@ pub fn measure(size: &Size, work: &Path) -> Result<Report> {
         drop(volume);
         bench.cluster.ashlar(&["volume", "delete", name, "--yes"])?;
     }
-    println!("  before and after a snapshot");
-    bench.before_and_after(sockets.path(), &mut report)?;
     println!("  {MANY} snapshots of one volume");
     bench.many(sockets.path(), &mut report)?;
+    report.waited_seconds = bench.calm.waited().as_secs();
     bench.cluster.discard_data();
     Ok(report)
 }
@@ -205,12 +219,14 @@ impl Bench<'_> {
         Ok(())
     }
 
-    fn load(volume: &Volume, time: Duration) -> [String; 6] {
+    fn load(volume: &Volume, time: Duration) -> [String; 7] {
         [
             "--bs=4k".into(),
             "--iodepth=32".into(),
             "--time_based".into(),
             "--norandommap".into(),
+            // Else each turn would be on the same few blocks, and reads on those that were written last.
+            "--randrepeat=0".into(),
             format!("--runtime={}ms", time.as_millis()),
             format!("--size={}", volume.hot_bytes),
         ]
@@ -233,7 +249,7 @@ impl Bench<'_> {
         Ok(iops)
     }
 
-    /// Takes a snapshot; its identity, and how long it took in milliseconds.
+    /// Takes a snapshot; its identity, and how long it took in milliseconds, with all tries.
     fn snapshot(&mut self, volume: &[u8]) -> Result<(Vec<u8>, f64)> {
         self.count += 1;
         let request = pb::CreateSnapshotsRequest {
@@ -247,9 +263,19 @@ impl Bench<'_> {
             must_be_new: false,
         };
         let began = Instant::now();
-        let answer = self
-            .runtime
-            .block_on(self.client.create_snapshots(request))?;
+        let answer = loop {
+            let asking = self.client.create_snapshots(request.clone());
+            match self.runtime.block_on(asking) {
+                Err(status)
+                    if matches!(status.code(), Code::Aborted | Code::Unavailable)
+                        && began.elapsed() < AGAIN_LIMIT =>
+                {
+                    println!("  (a snapshot is asked for again: {})", status.message());
+                    std::thread::sleep(AGAIN_PAUSE);
+                }
+                answer => break answer?,
+            }
+        };
         let took = began.elapsed().as_secs_f64() * 1e3;
         let snapshots = answer.into_inner().snapshots;
         let snapshot = snapshots.into_iter().next().context("no snapshot")?;
@@ -287,6 +313,7 @@ impl Bench<'_> {
         while times.len() < self.size.snapshots {
             self.wait_gone()?;
             quiet::wait(self.work);
+            self.calm.wait()?;
             let mut fio = Running::start(self.work, "load", &load)?;
             std::thread::sleep(Duration::from_secs(1));
             for _ in 0..IN_A_ROW.min(self.size.snapshots - times.len()) {
@@ -319,7 +346,7 @@ impl Bench<'_> {
     }
 
     /// Reads of two volumes that were written alike, while everything is home.
-    fn settled_reads(&self, volumes: &[Volume; 2]) -> Result<Vec<Sides>> {
+    fn settled_reads(&mut self, volumes: &[Volume; 2]) -> Result<Vec<Sides>> {
         for volume in volumes.iter().chain(volumes) {
             self.iops(volume, "randwrite")?;
         }
@@ -361,15 +388,20 @@ impl Bench<'_> {
     }
 
     /// IOPS of two volumes, round by round.
-    fn sides(&self, volumes: &[Volume; 2], rw: &str) -> Result<Vec<Sides>> {
+    fn sides(&mut self, volumes: &[Volume; 2], rw: &str) -> Result<Vec<Sides>> {
         let turns = Duration::from_secs(self.size.seconds).as_millis() / TURN.as_millis();
         let rounds = 0..self.size.rounds * turns as usize;
-        let measure = |round| in_turns(round, |side| self.iops_for(TURN, &volumes[side], rw));
+        let measure = |round| {
+            if rw == "randread" {
+                self.calm.keep()?;
+            }
+            in_turns(round, |side| self.iops_for(TURN, &volumes[side], rw))
+        };
         rounds.map(measure).collect()
     }
 
     /// Writes and reads of two volumes.
-    fn beside(&self, volumes: &[Volume; 2]) -> Result<[Vec<Sides>; 2]> {
+    fn beside(&mut self, volumes: &[Volume; 2]) -> Result<[Vec<Sides>; 2]> {
         // Reads come first, when everything is home, also where nothing else waits for that: what is written now lies in one layer.
         quiet::wait(self.work);
         let reads = self.sides(volumes, "randread")?;

@@ -42,6 +42,8 @@ pub struct Report {
     /// Likewise with [`MANY`](super::MANY).
     pub(super) many_writes: [Vec<Sides>; 2],
     pub(super) many_reads: [Vec<Sides>; 2],
+    /// For a calm host, all in all.
+    pub(super) waited_seconds: u64,
 }
 
 /// IOPS of a volume that never has a snapshot, and of the one beside it.
@@ -157,5 +159,9 @@ impl Report {
             + &shares_line("reads by another's, 0 > 1", &self.reads)
             + &shares_line("writes by another's, 0 > 500", &self.many_writes)
             + &shares_line("reads by another's, 0 > 500", &self.many_reads)
+            + &format!(
+                "{:<34} {:>6}\n",
+                "waited for a calm host (s)", self.waited_seconds
+            )
     }
 }
