@@ -7,7 +7,7 @@
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ fn start_older(cluster: &Cluster, process: &str) {
 }
 
 /// A process of the other release takes the place of one, under I/O.
-fn replace(cluster: &Cluster, process: &str, by_older: bool) {
+fn replace(cluster: &Cluster, writer: &Writer, process: &str, by_older: bool) {
     cluster.ok(&["dev", "kill", process]);
     if by_older {
         start_older(cluster, process);
@@ -56,6 +56,8 @@ fn replace(cluster: &Cluster, process: &str, by_older: bool) {
     }
     cluster.leader();
     if process.starts_with("daemon") {
+        // Its replica counts as in sync until the client has it again or gives it up.
+        writer.wait_for_flush();
         cluster.wait_redundant("v", LIMIT);
     }
 }
@@ -76,6 +78,7 @@ fn level(cluster: &Cluster) -> u64 {
 /// Somebody who writes until it is told to stop.
 struct Writer {
     stop: Arc<AtomicBool>,
+    flushes: Arc<AtomicU64>,
     thread: JoinHandle<Vec<u64>>,
 }
 
@@ -84,9 +87,23 @@ impl Writer {
     fn start(export: &Export, last: Vec<u64>) -> Self {
         let client = NbdClient::connect_unix(export.socket(), "v").unwrap();
         let stop = Arc::new(AtomicBool::new(false));
-        let told = stop.clone();
-        let thread = std::thread::spawn(move || write_on(client, last, &told));
-        Self { stop, thread }
+        let flushes = Arc::new(AtomicU64::new(0));
+        let (told, counted) = (stop.clone(), flushes.clone());
+        let thread = std::thread::spawn(move || write_on(client, last, &told, &counted));
+        Self {
+            stop,
+            flushes,
+            thread,
+        }
+    }
+
+    /// Waits until a flush that was sent from now on is answered: the next one may be under way already.
+    fn wait_for_flush(&self) {
+        let enough = self.flushes.load(Ordering::Relaxed) + 2;
+        wait_until("a flush to be answered", LIMIT, || {
+            assert!(!self.thread.is_finished(), "writes go on");
+            (self.flushes.load(Ordering::Relaxed) >= enough).then_some(())
+        });
     }
 
     /// What each block has.
@@ -97,7 +114,12 @@ impl Writer {
 }
 
 /// Writes ever new stamps until it is told to stop, and checks each block's last one before.
-fn write_on(mut client: NbdClient, mut last: Vec<u64>, stop: &AtomicBool) -> Vec<u64> {
+fn write_on(
+    mut client: NbdClient,
+    mut last: Vec<u64>,
+    stop: &AtomicBool,
+    flushes: &AtomicU64,
+) -> Vec<u64> {
     let mut stamp = last.iter().copied().max().unwrap_or(0);
     while !stop.load(Ordering::Relaxed) {
         // Others need the processor, too.
@@ -109,6 +131,7 @@ fn write_on(mut client: NbdClient, mut last: Vec<u64>, stop: &AtomicBool) -> Vec
         last[block as usize] = stamp;
         if stamp % 64 == 0 {
             client.flush().unwrap();
+            flushes.fetch_add(1, Ordering::Relaxed);
         }
     }
     client.flush().unwrap();
@@ -141,10 +164,10 @@ fn every_process_is_replaced_under_io_and_then_nothing_goes_back() {
     let writer = Writer::start(&export, vec![0; BLOCKS as usize]);
 
     for (n, process) in processes().into_iter().enumerate() {
-        replace(&cluster, &process, false);
+        replace(&cluster, &writer, &process, false);
         if GO_BACK.contains(&process.as_str()) {
-            replace(&cluster, &process, true);
-            replace(&cluster, &process, false);
+            replace(&cluster, &writer, &process, true);
+            replace(&cluster, &writer, &process, false);
         }
         if n < 5 {
             // Old and new work together, and what only the new know is not used.
