@@ -25,15 +25,18 @@ pub const START: &str = "as PG/pg_ctl -D /pg/data -w -t 60 -l /pg/log -o '-c uni
     -c listen_addresses= -c shared_buffers=64MB' start\n";
 
 /// Adds to the ledger, up to ten rows a second, with pgbench beside it. pgbench keeps its history: each of its transactions must be there as a whole, or
-/// not at all. One psql does it all: to start a program takes seconds in a busy node.
-pub const COMMITS: &str = "as PG/pgbench -h /run/postgresql -n -c 4 -j 1 -R 40 -T 600 bench >/dev/null 2>&1 &\n\
+/// not at all. One psql does it all: to start a program takes seconds in a busy node. So does pgbench's first commit, which the ledger waits for: who
+/// sees a row knows that pgbench is at work.
+pub const COMMITS: &str = "as PG/pgbench -h /run/postgresql -n -c 4 -j 1 -R 40 -T 600 bench >/dev/null &\n\
     seq 100000 | sed 's/.*/insert into ledger values (&);\\n\\\\echo &\\ndo $$ begin perform pg_sleep(0.1); end $$;/' \
-    | as PG/psql -h /run/postgresql -q -v ON_ERROR_STOP=1 bench >>/share/committed\n";
+    | as PG/psql -h /run/postgresql -q -v ON_ERROR_STOP=1 \
+    -c 'do $$ begin while not exists (select from pgbench_history) loop perform pg_sleep(0.1); end loop; end $$' \
+    -f - bench >>/share/committed\n";
 
 /// Prints what [`check`] reads.
 pub const CHECK: &str = "echo highest $(as PG/psql -h /run/postgresql -Atc 'select count(*), max(n) from ledger' bench)\n\
-    echo balance $(as PG/psql -h /run/postgresql -Atc 'select sum(abalance) = (select sum(delta) from pgbench_history) \
-    from pgbench_accounts' bench)\n\
+    echo balance $(as PG/psql -h /run/postgresql -Atc 'select count(*), sum(delta), (select sum(abalance) from pgbench_accounts), \
+    (select sum(tbalance) from pgbench_tellers), (select sum(bbalance) from pgbench_branches) from pgbench_history' bench)\n\
     as PG/pg_amcheck -h /run/postgresql --install-missing --heapallindexed bench || echo AMCHECK_FAILED\n";
 
 /// Whether this machine has what such a test needs; else it says so.
@@ -85,13 +88,22 @@ pub fn committed(share: &Path) -> u64 {
 /// The highest number in the ledger, from the output of [`CHECK`].
 ///
 /// # Panics
-/// If there is a hole, pgbench's balance is wrong, or an index or table is damaged.
+/// If there is a hole, pgbench's transactions are none or do not add up, or an index or table is damaged.
 pub fn check(output: &str) -> u64 {
     let line = |name: &str| output.lines().find_map(|l| l.trim().strip_prefix(name));
     let highest = line("highest ").and_then(|l| l.split_once('|'));
     let (count, max) = highest.unwrap_or_else(|| panic!("{output}"));
     assert_eq!(count, max, "no hole in the ledger: {output}");
-    assert_eq!(line("balance "), Some("t"), "pgbench's balance: {output}");
+    let balance: Vec<&str> = line("balance ").unwrap_or_default().split('|').collect();
+    let [transactions, moved, accounts, tellers, branches] = balance[..] else {
+        panic!("no balance: {output}");
+    };
+    // The figures come first: a summary keeps only the first lines.
+    assert!(
+        transactions != "0" && [accounts, tellers, branches] == [moved; 3],
+        "{transactions} transactions of pgbench moved {moved:?}; accounts have {accounts}, tellers {tellers}, branches {branches}\n{output}"
+    );
+    println!("{transactions} transactions of pgbench are there, each as a whole");
     assert!(!output.contains("AMCHECK_FAILED"), "{output}");
     max.trim().parse().unwrap_or_else(|_| panic!("{output}"))
 }
