@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use ashlar_bench::machine;
+use ashlar_bench::machine::Demand;
 
 use crate::fio::{self, Target};
 
@@ -35,14 +35,8 @@ pub struct Calm {
     work: PathBuf,
     patience: Duration,
     waited: Duration,
-    /// [`machine::busy_and_stolen`] when it was asked last.
-    seen: [f64; 2],
-}
-
-/// Whether the host took little between two readings of [`machine::busy_and_stolen`].
-fn was_calm(before: [f64; 2], after: [f64; 2]) -> bool {
-    let [busy, stolen] = [0, 1].map(|at| after[at] - before[at]);
-    stolen <= TAKEN_MAX * (busy + stolen)
+    /// When it was asked last.
+    seen: Demand,
 }
 
 impl Calm {
@@ -52,7 +46,7 @@ impl Calm {
             work: work.to_owned(),
             patience,
             waited: Duration::ZERO,
-            seen: machine::busy_and_stolen(),
+            seen: Demand::now(),
         }
     }
 
@@ -66,9 +60,8 @@ impl Calm {
         let mut options = Target::File(self.work.join("calm.img")).options();
         options.extend(LOOK.map(String::from));
         let mut calm = 0;
-        self.seen = machine::busy_and_stolen();
-        let [_, ever_stolen] = self.seen;
-        while ever_stolen > 0.0 && calm < LOOKS && self.waited < self.patience {
+        self.seen = Demand::now();
+        while self.seen.stolen > 0.0 && calm < LOOKS && self.waited < self.patience {
             let began = Instant::now();
             fio::run(&self.work, "calm", &options)?;
             self.waited += began.elapsed();
@@ -86,19 +79,7 @@ impl Calm {
     }
 
     fn has_stayed(&mut self) -> bool {
-        let before = std::mem::replace(&mut self.seen, machine::busy_and_stolen());
-        was_calm(before, self.seen)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_host_is_judged_by_what_it_took_lately() {
-        assert!(was_calm([100.0, 50.0], [101.0, 50.02]));
-        assert!(!was_calm([100.0, 0.0], [101.0, 0.3]));
-        assert!(was_calm([0.0; 2], [0.0; 2]), "nothing is known");
+        let before = std::mem::replace(&mut self.seen, Demand::now());
+        self.seen.stolen_share_since(before) <= TAKEN_MAX
     }
 }

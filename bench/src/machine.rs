@@ -30,12 +30,34 @@ fn parse_ticks(text: &str) -> Option<[f64; 8]> {
     ticks.collect::<Vec<_>>().first_chunk().copied()
 }
 
-/// Seconds since boot that the processors worked, and that they had work while the host of this virtual machine ran something else ("steal"). Zero
-/// where that is not known.
-pub fn busy_and_stolen() -> [f64; 2] {
-    let text = std::fs::read_to_string("/proc/stat").unwrap_or_default();
-    let stolen = parse_ticks(&text).map(|[.., steal]| steal / TICKS_PER_SECOND);
-    [parse_busy(&text), stolen].map(Option::unwrap_or_default)
+/// What became of the time in which the processors had work, in seconds since boot.
+#[derive(Debug, Clone, Copy)]
+pub struct Demand {
+    /// They worked.
+    pub busy: f64,
+    /// The host of this virtual machine ran something else ("steal").
+    pub stolen: f64,
+}
+
+impl Demand {
+    /// Zero where it is not known.
+    pub fn now() -> Self {
+        let text = std::fs::read_to_string("/proc/stat").unwrap_or_default();
+        Self {
+            busy: parse_busy(&text).unwrap_or_default(),
+            stolen: parse_ticks(&text).map_or(0.0, |[.., steal]| steal / TICKS_PER_SECOND),
+        }
+    }
+
+    /// The share that the host took since `earlier`, from 0 to 1.
+    pub fn stolen_share_since(self, earlier: Self) -> f64 {
+        let (busy, stolen) = (self.busy - earlier.busy, self.stolen - earlier.stolen);
+        if stolen > 0.0 {
+            stolen / (busy + stolen)
+        } else {
+            0.0
+        }
+    }
 }
 
 /// CPU time of one process with all its threads.
@@ -128,6 +150,14 @@ mod tests {
         assert_eq!(parse_busy(text), Some(3.3));
         assert_eq!(parse_ticks(text).unwrap()[7], 9.0);
         assert_eq!(parse_busy("nothing"), None);
+    }
+
+    #[test]
+    fn a_host_is_judged_by_what_it_took_lately() {
+        let [earlier, later] =
+            [(100.0, 50.0), (103.0, 51.0)].map(|(busy, stolen)| Demand { busy, stolen });
+        assert_eq!(later.stolen_share_since(earlier), 0.25);
+        assert_eq!(later.stolen_share_since(later), 0.0, "nothing is known");
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use anyhow::Result;
-use ashlar_bench::machine;
+use ashlar_bench::machine::{self, Demand};
 use clap::Args;
 use serde::Serialize;
 
@@ -226,8 +226,8 @@ pub fn clear(work: &Path, all: bool) -> Result<()> {
     Ok(())
 }
 
-/// `machine::busy_and_stolen` when the measuring began.
-static AT_BEGIN: LazyLock<[f64; 2]> = LazyLock::new(machine::busy_and_stolen);
+/// When the measuring began.
+static AT_BEGIN: LazyLock<Demand> = LazyLock::new(Demand::now);
 
 /// The same as [`work_directory`], after the first line of a report: on which machine.
 pub fn begin(options: &Options) -> Result<PathBuf> {
@@ -253,10 +253,8 @@ pub fn conclude(
     let json = options.out.join(name);
     std::fs::write(&json, serde_json::to_string_pretty(report)?)?;
     println!("\n{}\n{text}", table(rows));
-    let at_end = machine::busy_and_stolen();
-    let [busy, stolen] = [0, 1].map(|at| at_end[at] - AT_BEGIN[at]);
-    if stolen > 0.0 {
-        let percent = 100.0 * stolen / (busy + stolen);
+    let percent = 100.0 * Demand::now().stolen_share_since(*AT_BEGIN);
+    if percent > 0.0 {
         println!(
             "The host kept the processors waiting for {percent:.0} % of the time that they had work: all took that much longer, and some far more."
         );

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use ashlar_bench::machine;
+use ashlar_bench::machine::Demand;
 use ashlar_cli::backup::nbd::NbdClient;
 use ashlar_cli::backup::reader::Target as _;
 use ashlar_proto::ids::{BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE};
@@ -317,9 +317,9 @@ impl Bench<'_> {
             let mut fio = Running::start(self.work, "load", &load)?;
             std::thread::sleep(Duration::from_secs(1));
             for _ in 0..IN_A_ROW.min(self.size.snapshots - times.len()) {
-                let [_, stolen] = machine::busy_and_stolen();
+                let stolen = Demand::now().stolen;
                 let (id, ms) = self.snapshot(&volume.id)?;
-                let stolen_ms = (machine::busy_and_stolen()[1] - stolen) * 1e3;
+                let stolen_ms = (Demand::now().stolen - stolen) * 1e3;
                 times.push(Timed { ms, stolen_ms });
                 self.delete(vec![id])?;
                 std::thread::sleep(PAUSE);
