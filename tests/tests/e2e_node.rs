@@ -362,6 +362,8 @@ fn a_frozen_node_that_wakes_up_and_writes_is_refused() {
     let mut old = AttachNode::boot(&network, &cluster, 1, "node-1");
     let mut new = AttachNode::boot(&network, &cluster, 2, "node-2");
     old.json("attach data");
+    // It stays open, as under a file system. One that is down and unused is gone, and the next process has nothing to keep.
+    old.ok("exec 3</dev/nbd0; setsid sleep 3600 >/dev/null 2>&1 & echo $! >/share/user.pid");
     let writer = old.background(
         "n=0; while true; do n=$((n+1)); printf '%-4096d' $n | dd of=/dev/nbd0 bs=4096 count=1 oflag=direct status=none \
          || exit 7; echo $n > /share/next; mv /share/next /share/last; done",
@@ -385,7 +387,7 @@ fn a_frozen_node_that_wakes_up_and_writes_is_refused() {
     assert!(found >= last, "{last} was acknowledged, {found} is there");
     new.ok("printf '%-4096s' new | dd of=/dev/nbd0 bs=4096 count=1 oflag=direct status=none");
     old.node.thaw();
-    // It ends between the loss and the errors that follow on it: those are for the next one to bring about.
+    // It ends between the loss and the errors that follow on it: those are for the next one to bring about. (A busy node may come too late.)
     let fenced = "/share/nbd-client list | grep -q ' fenced '";
     old.ok(&format!(
         "for i in $(seq 300); do {fenced} && kill -9 $(cat /share/nbd.pid) && exit 0; sleep 0.05; done; exit 1"
@@ -399,6 +401,7 @@ fn a_frozen_node_that_wakes_up_and_writes_is_refused() {
     assert_eq!(fenced["state"], "fenced", "{fenced}");
     let text = old.refused("attach data");
     assert!(text.contains("detach it before"), "{text}");
+    old.ok("kill $(cat /share/user.pid)");
     old.json("detach data");
     assert_eq!(old.json("list"), serde_json::json!([]));
     assert_eq!(new.attachment("data")["state"], "attached");

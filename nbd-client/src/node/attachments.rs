@@ -5,7 +5,7 @@
 //! | Attaching | Attached; gone (the attach failed) |
 //! | Recovering (after a start, or set aside by metadata) | Attached; Fenced; gone (the device is) |
 //! | Attached | Fenced (another client took the volume over); Recovering; Detaching |
-//! | Fenced | Detaching |
+//! | Fenced | Detaching; Broken (after a start, if its device is gone) |
 //! | Broken (after a start: a loop device whose server is gone, or a volume whose device is; or detached by force without metadata) | gone, as soon as nobody uses it; Detaching |
 //! | Detaching | gone; stays so if the volume cannot be closed now, and a further detach goes on |
 //!
