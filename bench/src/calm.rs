@@ -80,6 +80,24 @@ impl Calm {
 
     fn has_stayed(&mut self) -> bool {
         let before = std::mem::replace(&mut self.seen, Demand::now());
-        self.seen.stolen_share_since(before) <= TAKEN_MAX
+        was_calm(before, self.seen)
+    }
+}
+
+fn was_calm(before: Demand, after: Demand) -> bool {
+    after.stolen_share_since(before) <= TAKEN_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_that_takes_a_fiftieth_is_calm_and_one_that_takes_a_quarter_is_not() {
+        let demand = |busy, stolen| Demand { busy, stolen };
+        assert!(was_calm(demand(100.0, 50.0), demand(101.0, 50.02)));
+        assert!(!was_calm(demand(100.0, 0.0), demand(101.0, 0.3)));
+        let unknown = demand(0.0, 0.0);
+        assert!(was_calm(unknown, unknown));
     }
 }
