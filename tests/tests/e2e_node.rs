@@ -405,7 +405,19 @@ fn a_frozen_node_that_wakes_up_and_writes_is_refused() {
     old.json("detach data");
     assert_eq!(old.json("list"), serde_json::json!([]));
     assert_eq!(new.attachment("data")["state"], "attached");
-    new.json("detach data");
+
+    // The other way round, from a node where nobody has it open: its next process clears it away, and leaves the volume to who has it.
+    old.json("attach data --force");
+    new.ok("for i in $(seq 600); do [ -e /sys/block/nbd0/pid ] || exit 0; sleep 0.05; done; exit 1");
+    assert_eq!(new.attachment("data")["state"], "fenced");
+    new.restart_service_with("");
+    new.ok("for i in $(seq 300); do /share/nbd-client list | grep -qw data || exit 0; sleep 0.1; done; exit 1");
+    assert_eq!(new.json("list"), serde_json::json!([]));
+    let device = old.attachment("data")["device"].clone();
+    let read = read.replace("/dev/nbd0", device.as_str().unwrap());
+    assert_eq!(old.ok(&read).trim(), "new");
+    assert_eq!(old.attachment("data")["state"], "attached");
+    old.json("detach data");
 }
 
 #[test]
