@@ -27,6 +27,7 @@ mod scale;
 mod series;
 mod sharing;
 mod snapshots;
+mod standstill;
 
 use std::process::ExitCode;
 
@@ -50,7 +51,7 @@ enum Command {
     /// Only the load on the CSI driver: volumes made, published, listed, unpublished and deleted
     Csi(csi::CsiArgs),
     /// Only what snapshots and clones cost
-    Snapshots(report::Options),
+    Snapshots(snapshots::SnapshotsArgs),
     /// Only what healing costs: the loss of a node, a rebuild, a scrub
     #[command(visible_alias = "rebuild")]
     Healing(report::Options),
@@ -69,7 +70,7 @@ fn main() -> ExitCode {
         Command::Demo(args) => demo::run(&args),
         Command::Run(args) => run::run(&args),
         Command::Csi(args) => csi::run(&args),
-        Command::Snapshots(options) => snapshots::run(&options),
+        Command::Snapshots(args) => snapshots::run(&args),
         Command::Healing(options) => healing::run(&options),
         Command::Neighbours(options) => neighbours::run(&options),
         Command::Sharing(options) => sharing::run(&options),

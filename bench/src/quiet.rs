@@ -19,10 +19,11 @@ const STRAY_MAX: u64 = 8;
 
 /// What a disk did and does, from its `stat` in /sys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Activity {
+pub struct Activity {
     /// Reads, writes, discards and flushes that are done.
-    done: u64,
-    in_flight: u64,
+    pub done: u64,
+    /// Requests that are not.
+    pub in_flight: u64,
 }
 
 impl Activity {
@@ -39,7 +40,8 @@ impl Activity {
         })
     }
 
-    fn read(disk: &Path) -> Option<Self> {
+    /// Of a disk as [`disk_of`] names it.
+    pub fn read(disk: &Path) -> Option<Self> {
         Self::parse(&std::fs::read_to_string(disk).ok()?)
     }
 
@@ -49,7 +51,7 @@ impl Activity {
 }
 
 /// The `stat` of the whole disk that holds a directory, if it lies on one.
-fn disk_of(directory: &Path) -> Option<PathBuf> {
+pub fn disk_of(directory: &Path) -> Option<PathBuf> {
     let device = std::fs::metadata(directory).ok()?.dev();
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
     let device = Path::new("/sys/dev/block").join(format!("{major}:{minor}"));

@@ -5,6 +5,8 @@
 //! - Writes before and after a snapshot are of one volume and follow each other at once. Where more time lies between, a volume takes turns with another
 //!   one that never has a snapshot: what it does of that one afterwards counts, held against what it did of it before.
 //! - A series of snapshots, and a round of reads, begins while the host is calm (`calm`). Writes do not wait for that: they would not go on as they were.
+//! - Both volumes are read once from end to end before their reads are compared. A virtual disk gives what it was not asked for lately fifty times
+//!   more slowly, and that is seldom as much of one volume as of the other.
 //! - Between any two of many snapshots every chunk is written to, as in a volume that is in use: each chunk has a layer for each of them.
 
 mod results;
@@ -19,6 +21,7 @@ use ashlar_cli::backup::reader::Target as _;
 use ashlar_proto::ids::{BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE};
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::rpc::metadata::metadata_client::MetadataClient;
+use clap::Args;
 use serde::Serialize;
 use tonic::Code;
 use tonic::transport::Channel;
@@ -29,6 +32,7 @@ use crate::fio::{self, Running, Target};
 use crate::paired::in_turns;
 use crate::quiet;
 use crate::report::{self, Options};
+use crate::standstill::Standstill;
 pub use results::Report;
 use results::{Sides, Timed};
 
@@ -51,6 +55,19 @@ const IN_A_ROW: usize = 40;
 const AGAIN_LIMIT: Duration = Duration::from_secs(60);
 const AGAIN_PAUSE: Duration = Duration::from_millis(100);
 const GONE_LIMIT: Duration = Duration::from_secs(120);
+
+/// Of `snapshots`.
+#[derive(Args, Debug)]
+pub struct SnapshotsArgs {
+    #[command(flatten)]
+    options: Options,
+    /// Snapshots of each volume under load; of 200 the p99 is the second slowest, so take 1000 (half an hour more) to judge by it [default: 200, quick: 60]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    snapshots: Option<u16>,
+    /// Rounds of all that is compared, of some minutes each [default: 3, quick: 1]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=100))]
+    rounds: Option<u16>,
+}
 
 /// How much is measured.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -95,9 +112,17 @@ impl Size {
 }
 
 /// Only this; true unless strict and a row falls short.
-pub fn run(options: &Options) -> Result<bool> {
+pub fn run(args: &SnapshotsArgs) -> Result<bool> {
+    let options = &args.options;
     let work = report::begin(options)?;
-    let report = measure(&Size::of_bench(options.quick), &work)?;
+    let mut size = Size::of_bench(options.quick);
+    if let Some(count) = args.snapshots.map(usize::from) {
+        // Each series may have to wait as long as it does otherwise.
+        size.patience_seconds *= count.div_ceil(size.snapshots) as u64;
+        size.snapshots = count;
+    }
+    size.rounds = args.rounds.map_or(size.rounds, usize::from);
+    let report = measure(&size, &work)?;
     let (rows, text) = (report.rows(), report.table());
     report::conclude(options, "snapshots.json", &report, &rows, &text)
 }
@@ -110,6 +135,9 @@ struct Bench<'a> {
     runtime: tokio::runtime::Runtime,
     client: MetadataClient<Channel>,
     calm: Calm,
+    standstill: Standstill,
+    /// The longest during a turn of reads, in milliseconds.
+    reads_stood_ms: f64,
     count: usize,
 }
 
@@ -149,6 +177,8 @@ pub fn measure(size: &Size, work: &Path) -> Result<Report> {
         runtime,
         client,
         calm: Calm::new(work, Duration::from_secs(size.patience_seconds)),
+        standstill: Standstill::watch(work),
+        reads_stood_ms: 0.0,
         count: 0,
     };
     let mut report = Report::default();
@@ -160,7 +190,7 @@ pub fn measure(size: &Size, work: &Path) -> Result<Report> {
     for (index, (name, bytes)) in [("big", 1024 * GIB), ("small", GIB)].iter().enumerate() {
         println!("  snapshots of {} GiB", bytes / GIB);
         let volume = bench.volume(sockets.path(), name, *bytes)?;
-        bench.fill(&volume)?;
+        bench.pass(&volume, "write")?;
         report.creations[index] = bench.under_load(&volume)?;
         // With it goes what its snapshots left: nobody has to wait until that is merged.
         drop(volume);
@@ -168,6 +198,7 @@ pub fn measure(size: &Size, work: &Path) -> Result<Report> {
     }
     println!("  {MANY} snapshots of one volume");
     bench.many(sockets.path(), &mut report)?;
+    report.reads_stood_ms = bench.reads_stood_ms;
     report.waited_seconds = bench.calm.waited().as_secs();
     bench.cluster.discard_data();
     Ok(report)
@@ -205,17 +236,14 @@ impl Bench<'_> {
         options
     }
 
-    fn fill(&self, volume: &Volume) -> Result<()> {
+    /// Reads or writes all that the load is on, from end to end.
+    fn pass(&self, volume: &Volume, rw: &str) -> Result<()> {
         let rest = [
             "--bs=1M".to_owned(),
             "--iodepth=8".into(),
             format!("--size={}", volume.hot_bytes),
         ];
-        fio::run(
-            self.work,
-            "fill",
-            &Self::options(&volume.target, "write", &rest),
-        )?;
+        fio::run(self.work, "pass", &Self::options(&volume.target, rw, &rest))?;
         Ok(())
     }
 
@@ -305,7 +333,7 @@ impl Bench<'_> {
         anyhow::bail!("deleted snapshots are still there after {GONE_LIMIT:?}")
     }
 
-    /// Snapshots of a volume that is written at depth 32; their times, ascending.
+    /// Snapshots of a volume that is written at depth 32; their times, in the order in which they were taken.
     fn under_load(&mut self, volume: &Volume) -> Result<Vec<Timed>> {
         let load = Self::load(volume, Duration::from_secs(3600));
         let load = Self::options(&volume.target, "randwrite", &load);
@@ -318,15 +346,19 @@ impl Bench<'_> {
             std::thread::sleep(Duration::from_secs(1));
             for _ in 0..IN_A_ROW.min(self.size.snapshots - times.len()) {
                 let stolen = Demand::now().stolen;
+                self.standstill.take_ms();
                 let (id, ms) = self.snapshot(&volume.id)?;
                 let stolen_ms = (Demand::now().stolen - stolen) * 1e3;
-                times.push(Timed { ms, stolen_ms });
+                times.push(Timed {
+                    ms,
+                    stolen_ms,
+                    stood_ms: self.standstill.take_ms(),
+                });
                 self.delete(vec![id])?;
                 std::thread::sleep(PAUSE);
                 ensure!(!fio.has_ended()?, "fio ended under snapshots");
             }
         }
-        times.sort_by(|a, b| a.ms.total_cmp(&b.ms));
         Ok(times)
     }
 
@@ -383,7 +415,9 @@ impl Bench<'_> {
     fn filled(&self, sockets: &Path, names: [&str; 2], bytes: u64) -> Result<[Volume; 2]> {
         let [first, second] = names.map(|name| self.volume(sockets, name, bytes));
         let volumes = [first?, second?];
-        volumes.iter().try_for_each(|volume| self.fill(volume))?;
+        volumes
+            .iter()
+            .try_for_each(|volume| self.pass(volume, "write"))?;
         Ok(volumes)
     }
 
@@ -391,11 +425,22 @@ impl Bench<'_> {
     fn sides(&mut self, volumes: &[Volume; 2], rw: &str) -> Result<Vec<Sides>> {
         let turns = Duration::from_secs(self.size.seconds).as_millis() / TURN.as_millis();
         let rounds = 0..self.size.rounds * turns as usize;
+        let reads = rw == "randread";
+        if reads {
+            volumes
+                .iter()
+                .try_for_each(|volume| self.pass(volume, "read"))?;
+        }
         let measure = |round| {
-            if rw == "randread" {
+            if reads {
                 self.calm.keep()?;
+                self.standstill.take_ms();
             }
-            in_turns(round, |side| self.iops_for(TURN, &volumes[side], rw))
+            let sides = in_turns(round, |side| self.iops_for(TURN, &volumes[side], rw));
+            if reads {
+                self.reads_stood_ms = self.reads_stood_ms.max(self.standstill.take_ms());
+            }
+            sides
         };
         rounds.map(measure).collect()
     }

@@ -1,6 +1,6 @@
 //! What was measured of snapshots and clones, and its bars.
 //!
-//! Invariant: what the host took of the processors is shown beside the slowest snapshots, and excuses none of them.
+//! Invariant: what the host took of the processors, and how long the disk stood still, is shown beside the slowest snapshots, and excuses none of them.
 
 use serde::Serialize;
 
@@ -26,12 +26,14 @@ pub(super) struct Timed {
     pub(super) ms: f64,
     /// What the host of a virtual machine kept all its processors waiting meanwhile; the kernel tells it in steps of 10 ms.
     pub(super) stolen_ms: f64,
+    /// The longest time meanwhile in which the disk had requests and answered none; up to 10 ms of it are not seen.
+    pub(super) stood_ms: f64,
 }
 
 /// What was measured.
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
-    /// CreateSnapshots under load, the slowest last: of a volume of 1 TiB and one of 1 GiB.
+    /// CreateSnapshots under load, one after the other: of a volume of 1 TiB and one of 1 GiB.
     pub(super) creations: [Vec<Timed>; 2],
     /// Milliseconds of CreateVolume from a snapshot, ascending.
     pub(super) clone_ms: Vec<f64>,
@@ -42,6 +44,8 @@ pub struct Report {
     /// Likewise with [`MANY`](super::MANY).
     pub(super) many_writes: [Vec<Sides>; 2],
     pub(super) many_reads: [Vec<Sides>; 2],
+    /// The longest time in which the disk stood still under any of those reads, in milliseconds.
+    pub(super) reads_stood_ms: f64,
     /// For a calm host, all in all.
     pub(super) waited_seconds: u64,
 }
@@ -72,15 +76,32 @@ fn percentile(sorted: &[f64], of: f64) -> f64 {
 }
 
 impl Report {
+    /// The slowest last.
+    fn sorted(&self, index: usize) -> Vec<Timed> {
+        let mut all = self.creations[index].clone();
+        all.sort_by(|a, b| a.ms.total_cmp(&b.ms));
+        all
+    }
+
     fn create_ms(&self, index: usize) -> Vec<f64> {
-        self.creations[index].iter().map(|timed| timed.ms).collect()
+        self.sorted(index).iter().map(|timed| timed.ms).collect()
     }
 
     fn slowest(&self, index: usize) -> String {
-        let slowest = self.creations[index].iter().rev().take(SLOWEST);
-        let shown = slowest.map(|timed| format!("{} ({:.0})", number(timed.ms), timed.stolen_ms));
-        let shown = shown.collect::<Vec<_>>().join(", ");
-        format!("{:<34} {shown}\n", "  slowest (ms taken by the host)")
+        let all = self.sorted(index);
+        let line = |name: &str, of: fn(&Timed) -> String| {
+            let shown: Vec<String> = all.iter().rev().take(SLOWEST).map(of).collect();
+            format!("  {name:<32} {}\n", shown.join(", "))
+        };
+        let late = all.iter().filter(|timed| timed.ms >= CREATE_P99_MS_MAX);
+        format!("  {:<32} {:>6}\n", "not below the bar", late.count())
+            + &line("slowest", |timed| number(timed.ms))
+            + &line("of these: taken by the host", |timed| {
+                format!("{:.0}", timed.stolen_ms)
+            })
+            + &line("of these: the disk stood still", |timed| {
+                format!("{:.0}", timed.stood_ms)
+            })
     }
 
     /// The rows with a bar.
@@ -160,8 +181,37 @@ impl Report {
             + &shares_line("writes by another's, 0 > 500", &self.many_writes)
             + &shares_line("reads by another's, 0 > 500", &self.many_reads)
             + &format!(
+                "{:<34} {:>6.0}\n",
+                "disk stood still under reads (ms)", self.reads_stood_ms
+            )
+            + &format!(
                 "{:<34} {:>6}\n",
                 "waited for a calm host (s)", self.waited_seconds
             )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_p99_does_not_depend_on_when_the_slow_ones_came_and_a_standstill_excuses_none() {
+        let timed = |ms, stood_ms| Timed {
+            ms,
+            stolen_ms: 0.0,
+            stood_ms,
+        };
+        let mut times = vec![timed(7.0, 0.0); 200];
+        times[3] = timed(150.0, 140.0);
+        let mut report = Report::default();
+        report.creations[0] = times.clone();
+        times[90] = timed(60.0, 50.0);
+        report.creations[1] = times;
+        let p99 = [0, 1].map(|index| percentile(&report.create_ms(index), 0.99));
+        assert_eq!(p99, [7.0, 60.0]);
+        let slowest = report.slowest(1);
+        assert!(slowest.contains(" 150, 60.0, 7.00,"), "{slowest}");
+        assert!(slowest.contains(" 140, 50, 0,"), "{slowest}");
     }
 }
