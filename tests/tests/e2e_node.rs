@@ -408,7 +408,9 @@ fn a_frozen_node_that_wakes_up_and_writes_is_refused() {
 
     // The other way round, from a node where nobody has it open: its next process clears it away, and leaves the volume to who has it.
     old.json("attach data --force");
-    new.ok("for i in $(seq 600); do [ -e /sys/block/nbd0/pid ] || exit 0; sleep 0.05; done; exit 1");
+    new.ok(
+        "for i in $(seq 600); do [ -e /sys/block/nbd0/pid ] || exit 0; sleep 0.05; done; exit 1",
+    );
     assert_eq!(new.attachment("data")["state"], "fenced");
     new.restart_service_with("");
     new.ok("for i in $(seq 300); do /share/nbd-client list | grep -qw data || exit 0; sleep 0.1; done; exit 1");
