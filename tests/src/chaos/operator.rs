@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use ashlar_platform::sim::Rng;
 use serde_json::Value;
 
@@ -33,6 +33,8 @@ const FULL_LASTS: Duration = Duration::from_secs(5);
 const REFUSED_WITHIN: Duration = Duration::from_secs(90);
 /// Longest time for freed space to come back.
 const FREED_WITHIN: Duration = Duration::from_secs(120);
+/// Longest time for a client to open its volume.
+const OPEN_LIMIT: Duration = Duration::from_secs(30);
 /// Longest time for a client to close its volume.
 const CLOSE_LIMIT: Duration = Duration::from_secs(30);
 /// Pause before another try.
@@ -153,8 +155,13 @@ pub fn fill(
             Err(error) => timeline.say(format!("disks are not filled: {error:#}")),
         }
         timeline.pause(FULL_LASTS);
+        if filled % 2 == 1 {
+            // Whoever wants the space back has to open the volume on full disks then.
+            client.kill();
+            timeline.say(format!("the client of {name} is killed"));
+        }
         let begun = Instant::now();
-        while let Err(error) = closed_and_deleted(cluster, &mut client, host, &name) {
+        while let Err(error) = closed_and_deleted(cluster, &mut client, host, &name, &socket) {
             if begun.elapsed() > FREED_WITHIN {
                 timeline.violation(format!("{name} cannot be deleted: {error:#}"));
                 break;
@@ -180,12 +187,38 @@ fn closed_and_deleted(
     client: &mut Process,
     host: Host,
     name: &str,
-) -> Result<String> {
-    // After an end that was none (no metadata at that moment) it has to be opened to be closed.
-    client.start(cluster.starter(host)?)?;
+    socket: &Path,
+) -> Result<()> {
+    // After an end that was none (a kill, no metadata at that moment) it has to be opened to be closed.
+    if !client.is_there() {
+        client.start(cluster.starter(host)?)?;
+        await_served(client, name, socket);
+    }
     let ended = client.stop(CLOSE_LIMIT)?;
-    let text = || format!("its client ended with {ended:?}");
-    act(cluster, &["volume", "delete", name, "--yes"]).with_context(text)
+    match act(cluster, &["volume", "delete", name, "--yes"]) {
+        // An earlier try was carried out, and its answer lost.
+        Err(_) if is_gone(cluster, name) => Ok(()),
+        Err(error) => Err(error.context(format!("its client ended with {ended:?}"))),
+        Ok(_) => Ok(()),
+    }
+}
+
+/// Or until the client has ended or the time is up: one that is stopped before it has opened the volume closes nothing.
+fn await_served(client: &mut Process, name: &str, socket: &Path) {
+    let begun = Instant::now();
+    while NbdClient::connect_unix(socket, name).is_err()
+        && client.take_end().is_none()
+        && begun.elapsed() < OPEN_LIMIT
+    {
+        std::thread::sleep(POLL);
+    }
+}
+
+fn is_gone(cluster: &Cluster, name: &str) -> bool {
+    let Ok(Value::Array(volumes)) = cluster.ashlar(&["volume", "list"]) else {
+        return false;
+    };
+    volumes.iter().all(|volume| volume["name"] != name)
 }
 
 /// Whether every disk that answers has.
