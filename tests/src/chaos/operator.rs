@@ -192,7 +192,8 @@ fn closed_and_deleted(
     // After an end that was none (a kill, no metadata at that moment) it has to be opened to be closed.
     if !client.is_there() {
         client.start(cluster.starter(host)?)?;
-        await_served(client, name, socket);
+        // One that is stopped before it has opened the volume closes nothing. Whatever becomes of it, the deletion tells.
+        let _ = client.served(socket, name, OPEN_LIMIT);
     }
     let ended = client.stop(CLOSE_LIMIT)?;
     match act(cluster, &["volume", "delete", name, "--yes"]) {
@@ -200,17 +201,6 @@ fn closed_and_deleted(
         Err(_) if is_gone(cluster, name) => Ok(()),
         Err(error) => Err(error.context(format!("its client ended with {ended:?}"))),
         Ok(_) => Ok(()),
-    }
-}
-
-/// Or until the client has ended or the time is up: one that is stopped before it has opened the volume closes nothing.
-fn await_served(client: &mut Process, name: &str, socket: &Path) {
-    let begun = Instant::now();
-    while NbdClient::connect_unix(socket, name).is_err()
-        && client.take_end().is_none()
-        && begun.elapsed() < OPEN_LIMIT
-    {
-        std::thread::sleep(POLL);
     }
 }
 

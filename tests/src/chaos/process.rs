@@ -6,14 +6,16 @@
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Pause between two looks at a process that is to end.
+use crate::e2e::NbdClient;
+
+/// Pause between two looks at a process that is to end, or to serve.
 const POLL: Duration = Duration::from_millis(20);
 
 /// How a process is started, and the one that runs.
@@ -65,6 +67,27 @@ impl Process {
             .with_context(|| format!("cannot start {}", self.name))?;
         self.child = Some(child);
         Ok(())
+    }
+
+    /// Waits until it serves `export` on `socket`, and connects to that.
+    ///
+    /// # Errors
+    /// If it ends before, or does not serve after `limit`.
+    pub fn served(&mut self, socket: &Path, export: &str, limit: Duration) -> Result<NbdClient> {
+        let begun = Instant::now();
+        loop {
+            if let Ok(nbd) = NbdClient::connect_unix(socket, export) {
+                return Ok(nbd);
+            }
+            if let Some(status) = self.take_end() {
+                bail!("{} ended ({status}): {}", self.name, self.last_words(3));
+            }
+            if begun.elapsed() > limit {
+                let text = self.last_words(3);
+                bail!("{export} is not served after {limit:?}: {text}");
+            }
+            std::thread::sleep(POLL);
+        }
     }
 
     /// How it ended, once, if it has ended by itself.

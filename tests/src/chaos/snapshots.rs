@@ -6,9 +6,9 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use ashlar_platform::clock::{self, Time};
 use ashlar_platform::sim::Rng;
 
@@ -16,15 +16,12 @@ use super::cluster::Cluster;
 use super::ledger::{Ledger, Round, STUCK};
 use super::network::Host;
 use super::timeline::Timeline;
-use crate::e2e::NbdClient;
 use crate::sim::history::Value;
 
 /// Pause between two snapshots, in seconds.
 const PAUSE: (u64, u64) = (4, 14);
 /// Snapshots that are kept.
 const KEPT: usize = 4;
-/// Pause before a client that is not ready is looked at again.
-const READY_POLL: Duration = Duration::from_millis(50);
 
 struct Snapshot {
     name: String,
@@ -121,19 +118,7 @@ impl Photographer {
             .cluster
             .client(&client, ["--snapshot", &snapshot.name], &socket)?;
         process.start(self.cluster.starter(self.host)?)?;
-        let begun = Instant::now();
-        let mut nbd = loop {
-            if let Ok(nbd) = NbdClient::connect_unix(&socket, &snapshot.name) {
-                break nbd;
-            }
-            if let Some(status) = process.take_end() {
-                bail!("{client} ended ({status}): {}", process.last_words(1));
-            }
-            if begun.elapsed() > limit {
-                bail!("{} is not served after {limit:?}", snapshot.name);
-            }
-            std::thread::sleep(READY_POLL);
-        };
+        let mut nbd = process.served(&socket, &snapshot.name, limit)?;
         nbd.wait_at_most(STUCK)?;
         let seen =
             self.ledger

@@ -5,14 +5,13 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 
 use super::cluster::Cluster;
 use super::ledger::STUCK;
 use super::network::Host;
 use super::process::Process;
 use super::timeline::Timeline;
-use crate::e2e::NbdClient;
 
 /// The volume's name.
 pub const VOLUME: &str = "verified";
@@ -31,12 +30,7 @@ pub fn serve(cluster: &Cluster, host: Host) -> Result<Process> {
     let socket = cluster.directory().join("verified.sock");
     let mut client = cluster.client("verified-client", ["--volume", VOLUME], &socket)?;
     client.start(cluster.starter(host)?)?;
-    let begun = Instant::now();
-    while NbdClient::connect_unix(&socket, VOLUME).is_err() {
-        let text = client.last_words(3);
-        ensure!(begun.elapsed() < STUCK, "{VOLUME} is not served: {text}");
-        std::thread::sleep(POLL);
-    }
+    client.served(&socket, VOLUME, STUCK)?;
     Ok(client)
 }
 
