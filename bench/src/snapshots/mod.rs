@@ -61,7 +61,7 @@ const GONE_LIMIT: Duration = Duration::from_secs(120);
 pub struct SnapshotsArgs {
     #[command(flatten)]
     options: Options,
-    /// Snapshots of each volume under load; of 200 the p99 is the second slowest, so take 1000 (half an hour more) to judge by it [default: 200, quick: 60]
+    /// Snapshots of each volume under load; of 200 the p99 is the second slowest, and slow ones come together: take 1000 (half an hour more), and several runs [default: 200, quick: 60]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=10_000))]
     snapshots: Option<u16>,
     /// Rounds of all that is compared, of some minutes each [default: 3, quick: 1]
