@@ -488,13 +488,13 @@ impl Store {
         }
     }
 
-    /// Sends answers whose batch is complete, after a sync where that is asked for.
+    /// Sends answers whose batch is complete: after a sync where that is asked for, or the log is ahead of the device.
     fn settle(&mut self, due: Acks, out: &mut Vec<StoreCommand>) {
         for ack in due {
             if ack.durable && self.log.durable < self.log.completed {
                 self.want_sync(SyncAction::Reply(ack.tag, ack.answer), out);
             } else {
-                Self::reply(out, ack.tag, Ok(ack.answer.into_reply()));
+                self.answer_in_stride(ack.tag, ack.answer, out);
             }
         }
     }

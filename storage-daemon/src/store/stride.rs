@@ -8,7 +8,8 @@
 //! - Between the ends of two syncs write-back begins at most one stride of writes, whoever asked for these syncs. Pages that clients write meanwhile fill
 //!   the same cache, and make it shorter; its first writes begin with the end of the sync, whatever they do.
 //! - Where there is no write-back, and nobody flushes, the log alone would fill that cache: a sync is due when it has grown by as much as a stride is worth.
-//!   No write waits for that one.
+//! - The page cache takes the log faster than a slow device does. So once the log has grown by half a stride during one sync, it is *ahead*: answers
+//!   wait for the end of that sync. Whoever syncs next, on this disk or beside it, finds a stride and what clients have in flight, however slow the device.
 //! - A flush after which nobody writes is followed by a short rest: its client holds its writes for a snapshot, and waits for the syncs of others, who
 //!   may use the same device. There is no second rest without a write in between.
 //! - Nothing that is durable depends on it.
@@ -75,8 +76,18 @@ impl Stride {
         self.has_logged_all()
     }
 
+    /// What the log has grown by since the last sync began is worth so many writes.
+    fn logged_writes(&self) -> usize {
+        self.logged / PAGE_SIZE * WRITES_PER_PAGE as usize
+    }
+
     fn has_logged_all(&self) -> bool {
-        self.logged / PAGE_SIZE * WRITES_PER_PAGE as usize >= self.writes as usize
+        self.logged_writes() >= self.writes as usize
+    }
+
+    /// Of a sync in flight: whether answers wait for its end.
+    pub(super) fn log_is_ahead(&self) -> bool {
+        self.logged_writes() * 2 >= self.writes as usize
     }
 
     pub(super) fn client_flushes(&mut self, now: Time) {
@@ -107,8 +118,10 @@ impl Stride {
     pub(super) fn sync_ends(&mut self, now: Time) {
         let (began, is_whole) = self.sync;
         let took = now.since(began);
+        // Where clients flush all the time no stride is ever whole, and one that keeps others waiting has to grow all the same.
+        let was_limit = is_whole || self.log_is_ahead();
         // The first says nothing: it is the quickest.
-        if is_whole && self.quickest != Duration::MAX {
+        if was_limit && self.quickest != Duration::MAX {
             let next = match took > self.quickest.saturating_mul(SLOWER_MAX) {
                 true => self.writes / 2,
                 false => self.writes + self.writes.div_ceil(4),
@@ -157,6 +170,22 @@ mod tests {
             pages
         };
         assert_eq!([(); 4].map(|()| pages_until_due()), [16, 16, 20, 25]);
+    }
+
+    #[test]
+    fn a_stride_that_keeps_answers_waiting_grows_also_where_flushes_cut_it_short() {
+        let mut stride = Stride::new(64);
+        let mut pages_until_ahead = || {
+            stride.sync_begins(Time(0));
+            let mut pages = 0;
+            while !stride.log_is_ahead() {
+                assert!(!stride.logs(PAGE_SIZE));
+                pages += 1;
+            }
+            stride.sync_ends(Time(1_000_000));
+            pages
+        };
+        assert_eq!([(); 4].map(|()| pages_until_ahead()), [8, 8, 10, 13]);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Flushes, grouped fdatasync, and the superblock's writer.
 //!
 //! Invariants:
-//! - One sync is in flight; a waiter is only served by a sync submitted after it began to wait (or, if
+//! - One sync is in flight; who waits for something to be durable is only served by a sync submitted after it began to wait (or, if
 //!   nothing completed in between, by the one in flight).
 //! - The superblock's copies are written together, one change at a time; a change counts after a sync.
 
@@ -139,6 +139,20 @@ impl Store {
         } else {
             // Nothing was written since the last completed sync: already durable.
             self.run_sync_action(action, out);
+        }
+    }
+
+    /// Answers now, or with the end of the sync in flight if the log is ahead of it (`stride`). That sync does not make durable what is answered.
+    pub(super) fn answer_in_stride(
+        &mut self,
+        tag: u64,
+        answer: Answer,
+        out: &mut Vec<StoreCommand>,
+    ) {
+        if self.sync.in_flight && self.stride.log_is_ahead() {
+            self.sync.current.push(SyncAction::Reply(tag, answer));
+        } else {
+            Self::reply(out, tag, Ok(answer.into_reply()));
         }
     }
 

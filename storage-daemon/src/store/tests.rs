@@ -7,6 +7,7 @@ mod listings;
 mod looks;
 mod queue;
 mod slices;
+mod strides;
 
 use std::time::Duration;
 
