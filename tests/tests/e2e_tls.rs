@@ -125,7 +125,7 @@ struct Sniffer {
 }
 
 const SNIFF: &str = r#"
-import signal, socket, sys
+import os, signal, socket, sys
 s = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
 s.setsockopt(socket.SOL_SOCKET, 33, 64 << 20)
 s.bind(("lo", 0))
@@ -137,11 +137,19 @@ def end(*_):
 signal.signal(signal.SIGTERM, end)
 print("ready", flush=True)
 seen = total = 0
-while on:
+# It may be far behind when it is told to end: it reads on up to a packet of its own, sent again until there was room for one.
+last = os.urandom(16)
+sender = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+sender.bind(("127.0.0.1", 0))
+while True:
+    if not on:
+        sender.sendto(last, sender.getsockname())
     try:
         packet = s.recv(1 << 17)
     except socket.timeout:
         continue
+    if packet.endswith(last):
+        break
     total += len(packet)
     seen += sys.argv[1].encode() in packet
 open(sys.argv[2], "w").write(f"{seen} {total}")
