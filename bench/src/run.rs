@@ -110,7 +110,10 @@ impl Further {
     fn measure(quick: bool, work: &Path) -> Result<Self> {
         Ok(Self {
             csi: timed(|| csi::measure(&csi::Size::of_bench(quick), work))?,
-            snapshots: timed(|| snapshots::measure(&snapshots::Size::of_bench(quick), work))?,
+            snapshots: timed(|| {
+                let size = snapshots::Size::of_bench(quick);
+                snapshots::measure(&size, snapshots::Part::all(), work)
+            })?,
             healing: timed(|| healing::measure(healing::Size::of_bench(quick), work))?,
             sharing: timed(|| sharing::measure(sharing::Size::of_bench(quick), work))?,
             neighbours: timed(|| neighbours::measure(neighbours::Size::of_bench(quick), work))?,

@@ -33,7 +33,7 @@ use crate::paired::in_turns;
 use crate::quiet;
 use crate::report::{self, Options};
 use crate::standstill::Standstill;
-pub use results::Report;
+pub use results::{Part, Report};
 use results::{Sides, Timed};
 
 const MIB: u64 = 1 << 20;
@@ -67,6 +67,9 @@ pub struct SnapshotsArgs {
     /// Rounds of all that is compared, of some minutes each [default: 3, quick: 1]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=100))]
     rounds: Option<u16>,
+    /// Measures only these parts, as for many rounds of one whose ratio is close to its bar [default: all]
+    #[arg(long, value_enum, value_delimiter = ',', value_name = "PART")]
+    only: Vec<Part>,
 }
 
 /// How much is measured.
@@ -122,7 +125,9 @@ pub fn run(args: &SnapshotsArgs) -> Result<bool> {
         size.snapshots = count;
     }
     size.rounds = args.rounds.map_or(size.rounds, usize::from);
-    let report = measure(&size, &work)?;
+    let mut parts = Part::all().to_vec();
+    parts.retain(|part| args.only.is_empty() || args.only.contains(part));
+    let report = measure(&size, &parts, &work)?;
     let (rows, text) = (report.rows(), report.table());
     report::conclude(options, "snapshots.json", &report, &rows, &text)
 }
@@ -151,8 +156,8 @@ struct Volume {
     _server: Server,
 }
 
-/// All of it, on a cluster of its own.
-pub fn measure(size: &Size, work: &Path) -> Result<Report> {
+/// These parts, on a cluster of its own.
+pub fn measure(size: &Size, parts: &[Part], work: &Path) -> Result<Report> {
     println!("snapshots and clones");
     let sockets = tempfile::tempdir()?;
     let options = [
@@ -181,23 +186,26 @@ pub fn measure(size: &Size, work: &Path) -> Result<Report> {
         reads_stood_ms: 0.0,
         count: 0,
     };
-    let mut report = Report::default();
-    println!("  clones of 100 GiB");
-    bench.clones(sockets.path(), &mut report)?;
-    println!("  before and after a snapshot");
-    bench.before_and_after(sockets.path(), &mut report)?;
-    // Not earlier: a virtual disk was seen to stand still for tenths of a second, most often in the minutes after it was filled with zeros.
-    for (index, (name, bytes)) in [("big", 1024 * GIB), ("small", GIB)].iter().enumerate() {
-        println!("  snapshots of {} GiB", bytes / GIB);
-        let volume = bench.volume(sockets.path(), name, *bytes)?;
-        bench.pass(&volume, "write")?;
-        report.creations[index] = bench.under_load(&volume)?;
-        // With it goes what its snapshots left: nobody has to wait until that is merged.
-        drop(volume);
-        bench.cluster.ashlar(&["volume", "delete", name, "--yes"])?;
+    let mut report = Report {
+        parts: parts.to_vec(),
+        ..Report::default()
+    };
+    if parts.contains(&Part::Clones) {
+        println!("  clones of 100 GiB");
+        bench.clones(sockets.path(), &mut report)?;
     }
-    println!("  {MANY} snapshots of one volume");
-    bench.many(sockets.path(), &mut report)?;
+    if parts.contains(&Part::Writes) || parts.contains(&Part::Reads) {
+        println!("  before and after a snapshot");
+        bench.before_and_after(sockets.path(), &mut report)?;
+    }
+    // Not earlier: a virtual disk was seen to stand still for tenths of a second, most often in the minutes after it was filled with zeros.
+    if parts.contains(&Part::Creation) {
+        bench.creations(sockets.path(), &mut report)?;
+    }
+    if parts.contains(&Part::Many) {
+        println!("  {MANY} snapshots of one volume");
+        bench.many(sockets.path(), &mut report)?;
+    }
     report.reads_stood_ms = bench.reads_stood_ms;
     report.waited_seconds = bench.calm.waited().as_secs();
     bench.cluster.discard_data();
@@ -362,6 +370,20 @@ impl Bench<'_> {
         Ok(times)
     }
 
+    /// Those times, of a large volume and a small one.
+    fn creations(&mut self, sockets: &Path, report: &mut Report) -> Result<()> {
+        for (index, (name, bytes)) in [("big", 1024 * GIB), ("small", GIB)].iter().enumerate() {
+            println!("  snapshots of {} GiB", bytes / GIB);
+            let volume = self.volume(sockets, name, *bytes)?;
+            self.pass(&volume, "write")?;
+            report.creations[index] = self.under_load(&volume)?;
+            // With it goes what its snapshots left: nobody has to wait until that is merged.
+            drop(volume);
+            self.cluster.ashlar(&["volume", "delete", name, "--yes"])?;
+        }
+        Ok(())
+    }
+
     fn rest(&self) {
         if self.size.rests {
             quiet::wait(self.work);
@@ -390,20 +412,24 @@ impl Bench<'_> {
         let names = ["twin", "kept"];
         let volumes = self.filled(sockets, names, GIB)?;
         let volume = &volumes[1];
-        for _ in 0..self.size.rounds {
-            self.warm(volume)?;
-            let before = self.iops(volume, "randwrite")?;
-            let (id, _) = self.snapshot(&volume.id)?;
-            let after = self.iops(volume, "randwrite")?;
-            report.writes.push([before, after]);
-            self.delete(vec![id])?;
-            self.wait_gone()?;
+        if report.parts.contains(&Part::Writes) {
+            for _ in 0..self.size.rounds {
+                self.warm(volume)?;
+                let before = self.iops(volume, "randwrite")?;
+                let (id, _) = self.snapshot(&volume.id)?;
+                let after = self.iops(volume, "randwrite")?;
+                report.writes.push([before, after]);
+                self.delete(vec![id])?;
+                self.wait_gone()?;
+            }
         }
-        // Reads of a head of which half lies in another layer.
-        let before = self.settled_reads(&volumes)?;
-        let (id, _) = self.snapshot(&volume.id)?;
-        report.reads = [before, self.settled_reads(&volumes)?];
-        self.delete(vec![id])?;
+        if report.parts.contains(&Part::Reads) {
+            // Of a head of which half lies in another layer.
+            let before = self.settled_reads(&volumes)?;
+            let (id, _) = self.snapshot(&volume.id)?;
+            report.reads = [before, self.settled_reads(&volumes)?];
+            self.delete(vec![id])?;
+        }
         drop(volumes);
         for name in names {
             self.cluster.ashlar(&["volume", "delete", name, "--yes"])?;
