@@ -20,6 +20,7 @@ pub mod level;
 #[cfg(feature = "observe")]
 pub mod observe;
 pub mod planted;
+pub mod prefetch;
 pub mod private;
 pub mod random;
 pub mod reactor;

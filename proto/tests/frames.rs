@@ -1,6 +1,7 @@
 //! The data protocol's bytes: golden frames, round trips, and hostile input.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
+mod peeked_frames;
 mod sharing_frames;
 mod ticket_frames;
 

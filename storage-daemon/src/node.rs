@@ -27,10 +27,11 @@ use ashlar_platform::random;
 use ashlar_platform::reactor::{ConnId, DiskIndex, Event, ListenerId, Reactor, ReactorConfig};
 use ashlar_proto::ids::DiskId;
 use ashlar_proto::wire::{
-    Decoded, Direction, decode, encode_reply_head, encode_request_head, frame_length,
+    Decoded, Direction, decode, encode_reply_head, encode_request_head, frame_length, peek_reads,
 };
 use bytes::BytesMut;
 use rustc_hash::FxHashMap;
+use smallvec::SmallVec;
 use tokio::sync::{oneshot, watch};
 
 use crate::boot;
@@ -270,10 +271,15 @@ impl DiskThread {
             return;
         }
         let id = ConnectionId(conn.as_u64());
+        let mut foreseen = 0;
         while self.clients.get(&id).is_some_and(|client| !client.paused) {
             if self.awaits_frame(conn) {
                 return self.judge_frame(conn);
             }
+            if foreseen == 0 {
+                foreseen = self.look_ahead(conn);
+            }
+            foreseen = foreseen.saturating_sub(1);
             match decode(self.reactor.input(conn), Direction::Requests) {
                 Ok(Some(Decoded::Request(request))) => {
                     self.step(EngineEvent::Request { conn: id, request });
@@ -283,6 +289,14 @@ impl DiskThread {
                 Err(error) => return self.refuse(conn, &error.to_string()),
             }
         }
+    }
+
+    /// Tells the store of the reads that come next on a connection; how many they are.
+    fn look_ahead(&mut self, conn: ConnId) -> usize {
+        let reads = peek_reads(self.reactor.input(conn)).take(Store::LOOKAHEAD_READS);
+        let reads: SmallVec<[_; Store::LOOKAHEAD_READS]> = reads.collect();
+        self.engine.store().look_ahead(&reads);
+        reads.len()
     }
 
     /// Whether a frame is there in part; then the rest will arrive in one piece with it, uncopied.

@@ -16,7 +16,7 @@ use super::message::{
     MAX_META, MAX_PAYLOAD, Reply, ReplyBody, Request, RequestBody, Status, payload_len,
 };
 use super::sharing::Forwarded;
-use crate::ids::{Epoch, Incarnation, RequestId, VolumeId};
+use crate::ids::{BlockRange, Epoch, Incarnation, RequestId, VolumeId};
 
 /// Bytes of the fixed header.
 pub const HEADER_LEN: usize = 64;
@@ -24,6 +24,8 @@ pub const HEADER_LEN: usize = 64;
 pub const MAGIC: u32 = u32::from_le_bytes(*b"ASHD");
 /// Version of the form of frames, which has been the same in every version of the protocol so far.
 const FRAME_VERSION: u8 = 1;
+/// Where the header has the kind.
+const KIND_AT: usize = 5;
 /// Set in the kind of a reply.
 const REPLY: u8 = 0x80;
 /// Room for most heads.
@@ -143,6 +145,24 @@ pub fn frame_length(input: &[u8]) -> Option<FrameLength> {
     (fields <= MAX_META && data <= MAX_PAYLOAD).then_some(FrameLength {
         total: HEADER_LEN + fields + data,
         payload_at: HEADER_LEN + fields,
+    })
+}
+
+/// What the whole Read requests at the front of `input` ask for, up to the first frame that is none. Nothing is taken off, and the checksum of
+/// their fields is not verified: for receivers that prepare for what [`decode`] will give them. Each range lies within its chunk.
+pub fn peek_reads(mut input: &[u8]) -> impl Iterator<Item = (VolumeId, BlockRange)> {
+    std::iter::from_fn(move || {
+        // Other requests cost no more than this.
+        if input.len() < HEADER_LEN || input[KIND_AT] != fields::READ {
+            return None;
+        }
+        let header = Header::parse(input, Direction::Requests).ok()?;
+        let (meta, rest) = input[HEADER_LEN..].split_at_checked(header.meta_len)?;
+        input = rest.get(header.payload_len..)?;
+        match fields::parse_request(header.kind, meta, Bytes::new()) {
+            Ok(RequestBody::Read(read)) => Some((header.volume, read.range)),
+            _ => None,
+        }
     })
 }
 

@@ -22,6 +22,8 @@ use crate::ids::{
     SnapshotNumber, Version,
 };
 
+/// The kind of a Read.
+pub(super) const READ: u8 = 6;
 /// Longest `host:port`, in bytes.
 const MAX_ADDRESS: usize = 300;
 
@@ -163,7 +165,7 @@ pub(super) fn request_kind(body: &RequestBody) -> u8 {
         RequestBody::Configure(_) => 3,
         RequestBody::Write(_) => 4,
         RequestBody::Trim(_) => 5,
-        RequestBody::Read(_) => 6,
+        RequestBody::Read(_) => READ,
         RequestBody::Flush(_) => 7,
         RequestBody::Collect(_) => 8,
         RequestBody::Digest(_) => 9,
@@ -341,7 +343,7 @@ pub(super) fn parse_request(
             version: f.version()?,
             durable: f.boolean()?,
         }),
-        6 => RequestBody::Read(parse_read(&mut f)?),
+        READ => RequestBody::Read(parse_read(&mut f)?),
         7 => RequestBody::Flush(Flush {
             watermark: f.version()?,
             forget_below: f.version()?,

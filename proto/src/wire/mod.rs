@@ -14,7 +14,7 @@ mod tickets;
 pub use blocks::block_checksum;
 pub use codec::{
     Decoded, Direction, FrameError, FrameLength, HEADER_LEN, MAGIC, decode, encode_reply,
-    encode_reply_head, encode_request, encode_request_head, frame_length,
+    encode_reply_head, encode_request, encode_request_head, frame_length, peek_reads,
 };
 pub use message::*;
 pub use sharing::{

@@ -161,6 +161,12 @@ impl PageSector {
         u64_at(b, 24)
     }
 
+    /// The bytes of a sector that [`Self::block_of`] reads.
+    #[inline]
+    pub(crate) fn block_bytes(b: &[u8], index: usize) -> &[u8] {
+        &b[BLOCKS_AT + index * BLOCK_BYTES..][..BLOCK_BYTES]
+    }
+
     /// One block of a verified sector.
     #[inline]
     pub fn block_of(b: &[u8], index: usize) -> PageBlock {

@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use ashlar_platform::clock::Time;
+use ashlar_platform::prefetch::prefetch;
 use ashlar_proto::ids::BLOCK_SIZE;
 use rustc_hash::FxHashMap;
 
@@ -122,6 +123,24 @@ impl SectorCache {
         }
         let at = index as usize * PAGE_SECTOR_BYTES;
         Lookup::Sector(&slot.bytes[at..at + PAGE_SECTOR_BYTES])
+    }
+
+    fn slot_of(&self, page: u32) -> Option<&Slot> {
+        let at = self.by_block.get(&(page / SECTORS_PER_BLOCK))?;
+        self.slots.get(*at as usize)
+    }
+
+    /// Has the processor fetch what says where a page's sector is.
+    pub(super) fn prefetch_slot(&self, page: u32) {
+        if let Some(slot) = self.slot_of(page) {
+            prefetch(slot);
+        }
+    }
+
+    /// Where a page's sector is, whether it verifies or not. That counts as no use of it.
+    pub(super) fn peek(&self, page: u32) -> Option<&[u8]> {
+        let at = (page % SECTORS_PER_BLOCK) as usize * PAGE_SECTOR_BYTES;
+        Some(&self.slot_of(page)?.bytes[at..at + PAGE_SECTOR_BYTES])
     }
 
     /// Adds a block that was read; `None` bytes: the device could not read it.

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `api` | requests, replies, events, commands |
 //! | `log`, `index`, `page_map`, `replica`, `chunks`, `holders`, `tombstones`, `allocator`, `cache` | the parts in memory, without I/O |
-//! | `writes`, `admission`, `removal`, `reads`, `resolve`, `listing`, `descriptors` | what requests do |
+//! | `writes`, `admission`, `removal`, `reads`, `lookahead`, `resolve`, `listing`, `descriptors` | what requests do |
 //! | `layers`, `merge`, `merge_steps` | layers that are one: their names, and merging them |
 //! | `accounting` | what the head and each snapshot hold of the disk |
 //! | `clones`, `flatten` | what a clone inherits, and copying it |
@@ -41,6 +41,7 @@ mod index;
 mod layers;
 mod listing;
 mod log;
+mod lookahead;
 mod merge;
 mod merge_steps;
 mod page_map;

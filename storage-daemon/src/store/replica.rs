@@ -14,6 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use ashlar_platform::prefetch::prefetch;
 use ashlar_proto::descriptor::VolumeDescriptor;
 use ashlar_proto::ids::{BLOCKS_PER_PAGE, SnapshotNumber, Version};
 use ashlar_proto::layers::LayerList;
@@ -90,6 +91,17 @@ impl PageTable {
         };
         let physical = self.entries[rank(self.present, page)];
         Some(Home { physical, blocks })
+    }
+
+    /// Has the processor fetch what [`Self::get`] reads.
+    #[inline]
+    pub(super) fn prefetch(&self, page: u8) {
+        if self.has(page) {
+            prefetch(&self.entries[rank(self.present, page)]);
+        }
+        if self.partial & (1 << page) != 0 {
+            prefetch(&self.entries[self.blocks_at(page)]);
+        }
     }
 
     /// Returns the physical page that was its home.
@@ -242,6 +254,12 @@ impl Chunk {
                 .all(|l| l.blocks_of(page) & bit == 0)
         );
         at
+    }
+
+    /// Has the processor fetch what [`Self::holder`] reads first for a reader of the head.
+    #[inline]
+    pub(super) fn prefetch_held(&self) {
+        self.held.last().into_iter().for_each(prefetch);
     }
 
     /// Somebody reads it: where it has many layers, finds out which has what.

@@ -46,6 +46,41 @@ fn five_hundred_snapshots_cost_a_reader_of_the_head_no_second_look() {
     }
 }
 
+#[test]
+fn looking_ahead_comes_to_the_pages_that_reads_come_to_and_uses_none() {
+    let mut rig = Rig::new();
+    take_snapshots(&mut rig, 1);
+    rig.write_layer(0, 32, 1, 0);
+    rig.write_layer(17, 1, 2, 1);
+    rig.go_home();
+    let home = |layer, page| {
+        let key = PageKey {
+            slot: 0,
+            chunk: 0,
+            layer,
+            page,
+        };
+        let replica = rig.store.index.by_slot(0).unwrap();
+        replica.home_page(key).unwrap().physical
+    };
+    let block = |chunk, first| BlockRange::new(ChunkIndex(chunk), first, 1).unwrap();
+    let reads = [
+        (VOLUME, block(0, 3)),
+        (VOLUME, block(0, 17)),
+        (VOLUME, block(0, 18)),
+        // Never written, and of nobody.
+        (VOLUME, block(0, 1023)),
+        (VOLUME, block(u32::MAX, 0)),
+        (VolumeId([0xee; 16]), block(0, 3)),
+    ];
+    let homes = [(home(0, 0), 3), (home(1, 1), 1), (home(0, 1), 2)];
+    assert_eq!(rig.store.guess_homes(&reads)[..], homes);
+    let uses = |rig: &Rig| (rig.store.cache.hits, rig.store.cache.misses);
+    let before = uses(&rig);
+    rig.store.look_ahead(&reads);
+    assert_eq!(uses(&rig), before);
+}
+
 /// Until all replicas have one list, an older block may bear a higher number (docs/snapshots.md, S9).
 #[test]
 fn a_newer_block_of_a_lower_layer_is_not_overlooked() {
