@@ -23,6 +23,7 @@ mod cached;
 mod completions;
 mod connection;
 mod disks;
+mod extents;
 mod input;
 mod output;
 mod release;

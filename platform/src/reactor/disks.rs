@@ -17,6 +17,7 @@ use rustix::fs::FallocateFlags;
 use smallvec::SmallVec;
 
 use super::cached::CachedRanges;
+use super::extents::ExtentJoiner;
 use super::types::{DiskIndex, Event};
 use super::{Kind, REGISTERED_DISKS, Reactor};
 use crate::buffer::{AlignedBuffer, BufferPool};
@@ -50,6 +51,7 @@ pub(super) struct Disk {
     pub cached: CachedRanges,
     /// Where writes went there since the kernel was last told to write them out, and their bytes.
     pub unwritten: (Range<u64>, u64),
+    extents: ExtentJoiner,
     #[cfg(feature = "disk-faults")]
     pub faults: Option<crate::disk::DiskFaults>,
 }
@@ -109,6 +111,19 @@ fn descriptor(file: &DiskFile) -> RawFd {
 }
 
 impl Disk {
+    fn new(file: DiskFile, registered: Option<u32>) -> Self {
+        Self {
+            #[cfg(feature = "disk-faults")]
+            faults: crate::disk::DiskFaults::of(file.path()),
+            extents: ExtentJoiner::of(&file),
+            file,
+            registered,
+            discard_by_fallocate: false,
+            cached: CachedRanges::default(),
+            unwritten: (0..0, 0),
+        }
+    }
+
     /// Does a command in the page cache, or gives it back.
     #[expect(
         clippy::result_large_err,
@@ -197,7 +212,12 @@ impl Operation {
     /// refuse it or, worse, quietly go through the page cache).
     pub fn new(
         disk: usize,
-        Disk { file, cached, .. }: &mut Disk,
+        Disk {
+            file,
+            cached,
+            extents,
+            ..
+        }: &mut Disk,
         command: DiskCommand,
         pool: &BufferPool,
     ) -> Result<Self, DiskCompletion> {
@@ -225,10 +245,13 @@ impl Operation {
         }
         let range = offset..offset + length as u64;
         let work = match command {
-            DiskCommand::Read { .. } => Work::Read {
-                buffer: pool.take(length),
-                cached: cached.covers(&range),
-            },
+            DiskCommand::Read { .. } => {
+                extents.before_read(file, &range);
+                Work::Read {
+                    buffer: pool.take(length),
+                    cached: cached.covers(&range),
+                }
+            }
             DiskCommand::Write { data, until, .. } => {
                 cached.remove(&range);
                 Work::Write {
@@ -430,15 +453,7 @@ impl Reactor {
             .ok()
             .filter(|&slot| self.files_registered && slot < REGISTERED_DISKS)
             .filter(|&slot| self.ring.register_file(slot, descriptor));
-        self.disks.push(Disk {
-            #[cfg(feature = "disk-faults")]
-            faults: crate::disk::DiskFaults::of(file.path()),
-            file,
-            registered,
-            discard_by_fallocate: false,
-            cached: CachedRanges::default(),
-            unwritten: (0..0, 0),
-        });
+        self.disks.push(Disk::new(file, registered));
         DiskIndex(index)
     }
 
@@ -515,15 +530,8 @@ mod tests {
             direct: false,
             ..OpenOptions::default()
         };
-        let mut disk = Disk {
-            file: DiskFile::create(&directory.path().join("disk"), 4096, options).unwrap(),
-            registered: None,
-            discard_by_fallocate: false,
-            cached: CachedRanges::default(),
-            unwritten: (0..0, 0),
-            #[cfg(feature = "disk-faults")]
-            faults: None,
-        };
+        let file = DiskFile::create(&directory.path().join("disk"), 4096, options).unwrap();
+        let mut disk = Disk::new(file, None);
         let token = IoToken(1);
         let read = DiskCommand::Read {
             token,
