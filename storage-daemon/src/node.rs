@@ -27,7 +27,8 @@ use ashlar_platform::random;
 use ashlar_platform::reactor::{ConnId, DiskIndex, Event, ListenerId, Reactor, ReactorConfig};
 use ashlar_proto::ids::DiskId;
 use ashlar_proto::wire::{
-    Decoded, Direction, decode, encode_reply_head, encode_request_head, frame_length, peek_reads,
+    Decoded, Direction, HEADER_LEN, decode, encode_reply_head, encode_request_head, frame_length,
+    peek_reads,
 };
 use bytes::BytesMut;
 use rustc_hash::FxHashMap;
@@ -293,7 +294,12 @@ impl DiskThread {
 
     /// Tells the store of the reads that come next on a connection; how many they are.
     fn look_ahead(&mut self, conn: ConnId) -> usize {
-        let reads = peek_reads(self.reactor.input(conn)).take(Store::LOOKAHEAD_READS);
+        let input = self.reactor.input(conn);
+        if input.len() < 2 * HEADER_LEN {
+            // A read that comes alone has nothing to be fetched beside.
+            return 0;
+        }
+        let reads = peek_reads(input).take(Store::LOOKAHEAD_READS);
         let reads: SmallVec<[_; Store::LOOKAHEAD_READS]> = reads.collect();
         self.engine.store().look_ahead(&reads);
         reads.len()

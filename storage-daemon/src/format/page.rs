@@ -170,11 +170,11 @@ impl PageSector {
     /// One block of a verified sector.
     #[inline]
     pub fn block_of(b: &[u8], index: usize) -> PageBlock {
-        let at = BLOCKS_AT + index * BLOCK_BYTES;
+        let b = Self::block_bytes(b, index);
         PageBlock {
-            version: Version::new(u64_at(b, at), u64_at(b, at + 8)),
-            checksum: u32_at(b, at + 16),
-            state: match b[at + 20] {
+            version: Version::new(u64_at(b, 0), u64_at(b, 8)),
+            checksum: u32_at(b, 16),
+            state: match b[20] {
                 1 => StoredState::Data,
                 2 => StoredState::Bad,
                 3 => StoredState::BadUnversioned,

@@ -44,6 +44,14 @@ struct Slot {
     reading: Reading,
 }
 
+impl Slot {
+    /// The bytes of one of its pages' sector.
+    fn sector(&self, page: u32) -> &[u8] {
+        let at = (page % SECTORS_PER_BLOCK) as usize * PAGE_SECTOR_BYTES;
+        &self.bytes[at..at + PAGE_SECTOR_BYTES]
+    }
+}
+
 /// What the cache knows of a page's sector.
 pub(super) enum Lookup<'a> {
     /// Read it first.
@@ -121,8 +129,7 @@ impl SectorCache {
         if slot.valid & (1 << index) == 0 {
             return Lookup::Rotten;
         }
-        let at = index as usize * PAGE_SECTOR_BYTES;
-        Lookup::Sector(&slot.bytes[at..at + PAGE_SECTOR_BYTES])
+        Lookup::Sector(slot.sector(page))
     }
 
     fn slot_of(&self, page: u32) -> Option<&Slot> {
@@ -139,8 +146,7 @@ impl SectorCache {
 
     /// Where a page's sector is, whether it verifies or not. That counts as no use of it.
     pub(super) fn peek(&self, page: u32) -> Option<&[u8]> {
-        let at = (page % SECTORS_PER_BLOCK) as usize * PAGE_SECTOR_BYTES;
-        Some(&self.slot_of(page)?.bytes[at..at + PAGE_SECTOR_BYTES])
+        Some(self.slot_of(page)?.sector(page))
     }
 
     /// Adds a block that was read; `None` bytes: the device could not read it.
