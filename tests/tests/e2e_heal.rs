@@ -1,6 +1,7 @@
 //! Replicas on disks that do not come back get others by themselves.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
@@ -382,4 +383,60 @@ fn a_volume_that_is_only_read_is_rebuilt_until_no_old_copy_is_left() {
     let shown = cluster.json(&["volume", "show", "v"]);
     assert_eq!(shown["readers"].as_array().unwrap().len(), 1, "{shown}");
     assert!(reader.stop().success());
+}
+
+/// Writes until a volume's disks are full.
+fn fill(cluster: &Cluster, volume: &str) {
+    let export = Export::start(cluster, volume);
+    let mut client = NbdClient::connect_unix(export.socket(), volume).unwrap();
+    let mut refusals = (0..).filter_map(|part| client.write(part * MIB, &content(part, 0)).err());
+    assert_eq!(refusals.next().unwrap().kind(), ErrorKind::StorageFull);
+    assert!(export.stop().success());
+}
+
+#[test]
+fn a_write_does_not_wait_for_replicas_that_are_back_and_have_no_room_for_it() {
+    const LIMIT: Duration = Duration::from_secs(90);
+    const BALLAST: [&str; 2] = ["a", "b"];
+    let cluster = Cluster::up(ClusterSpec {
+        disk_size: "128MiB",
+        ..ClusterSpec::default()
+    });
+    cluster.volume("v", "16MiB", 3);
+    let export = Export::start(&cluster, "v");
+    let mut client = NbdClient::connect_unix(export.socket(), "v").unwrap();
+    client.wait_at_most(LIMIT).unwrap();
+    client.write(0, &content(0, 0)).unwrap();
+    let full = BALLAST.map(|name| {
+        cluster.volume(name, "128MiB", 1);
+        fill(&cluster, name);
+        replicas(&cluster, name).0[0].replace("node-", "daemon-")
+    });
+    assert_ne!(full[0], full[1]);
+    let both = |verb| {
+        for daemon in &full {
+            cluster.ok(&["dev", verb, daemon]);
+        }
+    };
+    both("kill");
+    let late = [content(1, 0), content(2, 0)].concat();
+    std::thread::scope(|scope| {
+        let write = scope.spawn(|| client.write(MIB, &late));
+        wait_until("one replica to be left", LIMIT, || {
+            let states = cluster.replica_states("v");
+            (states.iter().filter(|s| *s == "in-sync").count() == 1).then_some(())
+        });
+        assert!(!write.is_finished(), "it waits for those that are away");
+        both("start");
+        let error = write.join().unwrap().unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::StorageFull);
+    });
+    assert!(client.read(0, 1 << 20).unwrap() == content(0, 0));
+
+    for name in BALLAST {
+        cluster.ok(&["volume", "delete", name, "--yes"]);
+    }
+    cluster.wait_redundant("v", LIMIT);
+    client.write(MIB, &late).unwrap();
+    assert!(client.read(MIB, late.len()).unwrap() == late);
 }

@@ -320,7 +320,7 @@ pub enum ClientError {
     /// No replica has intact data, or could be given any (EIO).
     #[error("no replica holds intact data")]
     Io,
-    /// No replica has room (ENOSPC).
+    /// Too few replicas have room (ENOSPC). As after any error, what was to be written may be there or not.
     #[error("no space left on the replicas' disks")]
     NoSpace,
     /// Beyond the end, or too long (EINVAL).

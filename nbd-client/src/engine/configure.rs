@@ -171,6 +171,7 @@ impl Session {
                 rebuild_epoch: view.rebuild_epoch,
                 membership: self.memberships,
                 target: Target::default(),
+                full: view.state != ReplicaState::InSync && before.is_some_and(|m| m.full),
             };
             if let Some(before) = before.filter(|_| same) {
                 kept.insert(peer);

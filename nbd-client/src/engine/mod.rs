@@ -10,7 +10,7 @@
 //! | `write`, `rmw`, `trims` | R3 write, blocks smaller than 4 KiB, R9 trim |
 //! | `flush`, `recover` | R5 flush, watermark, retained writes; power loss of all replicas |
 //! | `read`, `affinity`, `lease`, `damage` | R6 reads and leases, R8 integrity |
-//! | `rebuild` | R7 rebuild, the holder's part |
+//! | `rebuild`, `room` | R7 rebuild, the holder's part; targets that have no room |
 //! | `scrub`, `scrub_compare` | R8 scrub |
 //! | `reader` | R10 readers: a session that only reads |
 //! | `absence` | R11 clients that are away |
@@ -37,6 +37,7 @@ mod reconcile;
 mod recover;
 mod replica;
 mod rmw;
+mod room;
 mod scrub;
 mod scrub_compare;
 mod session;

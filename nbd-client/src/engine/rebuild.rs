@@ -333,13 +333,20 @@ impl Session {
         {
             *since = now;
         }
+        let no_room = same && progress.state == PullState::NoSpace;
+        let advances = moved > 0 || progress.state == PullState::Complete;
+        member.full = no_room || (member.full && !advances);
         match progress.state {
             PullState::Running if same => target.pull_goes_on(now, &progress),
             PullState::Complete if same => {
                 target.phase = TargetPhase::Settling;
                 target.next_at = Time(0);
             }
-            PullState::None | PullState::Failed | PullState::Running | PullState::Complete => {
+            PullState::None
+            | PullState::Failed
+            | PullState::NoSpace
+            | PullState::Running
+            | PullState::Complete => {
                 target.phase = TargetPhase::Draining;
                 target.futile = if moved > 0 { 0 } else { target.futile + 1 };
                 target.pull_failed(now, sources);
@@ -350,6 +357,9 @@ impl Session {
                     self.ping(source);
                 }
             }
+        }
+        if no_room {
+            self.pull_found_no_room(g);
         }
         self.stats.rebuild_blocks_moved += moved;
         self.pump = true;

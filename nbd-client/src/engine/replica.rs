@@ -109,6 +109,8 @@ pub(super) struct Member {
     /// Changes whenever earlier answers of the peer must not count any longer (R3).
     pub(super) membership: u32,
     pub(super) target: Target,
+    /// It is not in sync, and no pull has brought it anything since one found no room.
+    pub(super) full: bool,
 }
 
 /// A replica group as the session sees it.
@@ -704,8 +706,8 @@ impl Session {
         deadline
     }
 
-    /// Recomputes whether a group may acknowledge (R0, R4, R5), and goes on with what waited for it.
-    pub(super) fn refresh_group(&mut self, g: usize) {
+    /// Whether a group may acknowledge (R0, R4, R5) if it has `min_replicas`.
+    pub(super) fn is_steady(&self, g: usize) -> bool {
         let group = &self.groups[g];
         let early = self.planted(PlantedBug::AckBeforeExclusion);
         let hold = group
@@ -717,12 +719,17 @@ impl Session {
             .in_sync
             .iter()
             .all(|p| self.peers[p as usize].configured >= group.configure_needed);
-        let allowed = (early || (configured && !hold))
+        (early || (configured && !hold))
             && !group.recovering
-            && group.in_sync.len() >= usize::from(self.view.min_replicas)
-            && matches!(self.phase, Phase::Serving | Phase::Draining);
+            && matches!(self.phase, Phase::Serving | Phase::Draining)
+    }
+
+    /// Recomputes whether a group may acknowledge, and goes on with what waited for it.
+    pub(super) fn refresh_group(&mut self, g: usize) {
+        let enough = self.groups[g].in_sync.len() >= usize::from(self.view.min_replicas);
+        let allowed = enough && self.is_steady(g);
         let before = std::mem::replace(&mut self.groups[g].acknowledging, allowed);
-        if allowed && (!before || early) {
+        if allowed && (!before || self.planted(PlantedBug::AckBeforeExclusion)) {
             self.settle_group(g);
         }
     }

@@ -10,6 +10,7 @@
 //! - When a group loses an in-sync member, its writes in flight forget all answers and are sent again
 //!   as durable ones (R4).
 //! - A write that was never acknowledged does not wait for space: if not enough replicas have any, it fails on all (docs/protocol.md, "Full disks").
+//!   Where too few are in sync, and the others have none, it fails although those have it (`room`).
 //! - An acknowledged write that a rebuild target has not answered stays until it has: the target is
 //!   not promoted before (R7). How many bytes stay is bounded: beyond it acknowledgements wait for the target.
 
@@ -116,7 +117,7 @@ impl WriteSlot {
     }
 
     /// Whose answers its acknowledgement waits for.
-    fn needed(&self, group: &Group) -> PeerSet {
+    pub(super) fn needed(&self, group: &Group) -> PeerSet {
         let never_asked = |p: &u8| {
             let member = group.member(*p);
             member.is_some_and(|m| m.rebuild_epoch > self.version.epoch)
@@ -336,13 +337,14 @@ impl Session {
         }
         let hasty = self.planted(PlantedBug::AckAfterOne) && !slot.answered.is_empty();
         if slot.answered.covers(needed) || hasty {
-            self.acknowledge(key);
+            self.acknowledge(key, None);
         } else if !slot.no_space.is_empty() && slot.answered.union(slot.no_space).covers(members) {
             self.settle_no_space(key);
         }
     }
 
-    fn acknowledge(&mut self, key: Key) {
+    /// All that are needed have it. `error`: its user is told that nevertheless, as they are too few (`room`).
+    pub(super) fn acknowledge(&mut self, key: Key, error: Option<ClientError>) {
         let Some(slot) = self.writes.get_mut(key) else {
             return;
         };
@@ -388,9 +390,9 @@ impl Session {
         match owner {
             WriteOwner::Op(op) | WriteOwner::Zeroes(op) => {
                 self.rmw_queues.overwritten(range, version);
-                self.op_part_done(op, None);
+                self.op_part_done(op, error);
             }
-            WriteOwner::Rmw(rmw) => self.rmw_written(rmw, None),
+            WriteOwner::Rmw(rmw) => self.rmw_written(rmw, error),
             WriteOwner::Replay => {
                 self.stats.writes_replayed += 1;
                 self.pump = true;

@@ -531,6 +531,7 @@ pub(super) fn parse_reply(kind: u8, meta: &[u8], payload: Bytes) -> Result<Reply
                 1 => PullState::Running,
                 2 => PullState::Complete,
                 3 => PullState::Failed,
+                4 => PullState::NoSpace,
                 other => return Err(FrameError::Unknown("pull state", u32::from(other))),
             },
             chunks_done: f.u32()?,

@@ -501,8 +501,10 @@ pub enum PullState {
     Running = 1,
     /// Every chunk was compared and what differed has been applied.
     Complete = 2,
-    /// Ended by an error (source gone, fenced, disk full); may be started again.
+    /// Ended by an error (source gone, fenced); may be started again.
     Failed = 3,
+    /// Ended because this disk has no room for what it lacks; may be started again.
+    NoSpace = 4,
 }
 
 /// See [`RequestBody::PullStatus`].

@@ -3,8 +3,8 @@
 //! while everything else goes on, and from the last ones in the end.
 //!
 //! Rules:
-//! - Once nothing else is wrong every request is answered, if only that there is no space. It may wait for space where a group has fewer replicas
-//!   in sync than writes need: others failed, and the full ones cannot catch up.
+//! - Once nothing else is wrong every request is answered, if only that there is no space. So it is where a group has fewer replicas
+//!   in sync than writes need, as others failed, and the full ones cannot catch up.
 //! - A replica whose disk has room is in sync again, whatever others lack.
 //! - When all disks have room, all replicas are in sync again, and no write fails for want of it.
 
@@ -35,7 +35,7 @@ const DROPS: u64 = 1;
 const LEFT_MAX: u64 = 8;
 /// What the rules want must be so within this time.
 const WITHIN_MS: u64 = 20_000;
-/// Requests may still wait when enough replicas have been in sync for a shorter time.
+/// Requests may still wait when what all replicas lost was brought back a shorter time ago.
 const ENOUGH_MS: u64 = 10_000;
 
 /// A write that takes up two pages, as a block in each is enough for that.
@@ -163,7 +163,8 @@ pub(super) fn check(cluster: &mut Cluster) -> Result<(), String> {
     Ok(())
 }
 
-/// Waits until every request is answered, and every replica with room in sync. False: requests wait for space, as they may.
+/// Waits until every request is answered, and every replica with room in sync. False: requests wait for space, as they may after a power loss
+/// of all replicas.
 fn nobody_waits(cluster: &mut Cluster) -> Result<bool, String> {
     let end = cluster.in_ms(WITHIN_MS);
     // When there was last a reason to wait.
@@ -173,12 +174,7 @@ fn nobody_waits(cluster: &mut Cluster) -> Result<bool, String> {
         healthy(cluster)?;
         cluster.follow_holder();
         let volume = cluster.metadata.volume();
-        let mut groups = volume.groups.iter();
-        let enough = groups.all(|group| {
-            let in_sync = group.iter().filter(|r| r.state == ReplicaState::InSync);
-            in_sync.count() >= usize::from(volume.min_replicas)
-        });
-        if !enough || cluster.total_loss.is_some() {
+        if cluster.total_loss.is_some() {
             short = cluster.now();
         }
         let mut behind = volume

@@ -203,6 +203,12 @@ impl FakeDisk {
         {
             return;
         }
+        if self.full && mine.is_none() {
+            if let Some(pull) = self.pull.get_mut(&group) {
+                pull.state = PullState::NoSpace;
+            }
+            return;
+        }
         self.set(place, cell);
         if let Some(pull) = self.pull.get_mut(&group) {
             pull.moved += 1;

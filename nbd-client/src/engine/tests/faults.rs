@@ -32,7 +32,7 @@ impl World {
         let Some(pull) = self.disks[disk]
             .pull
             .get(&group)
-            .filter(|p| p.number == number)
+            .filter(|p| p.number == number && p.state == PullState::Running)
         else {
             return;
         };

@@ -55,6 +55,46 @@ fn disks_that_fill_up_one_after_the_other_never_make_a_volume_wait() {
     assert_eq!(w.contents(0), w.contents(2));
 }
 
+/// The first disk is full, and given up. The second one is away for so long, and misses a write that only the third has then.
+fn one_full_and_one_away(seed: u64, away_ms: u64) -> (World, usize, u64) {
+    let mut w = World::new(seed, 3, 1, 2);
+    let c = w.open(|_| {});
+    w.disks[0].full = true;
+    write_done(&mut w, c, 0, 8);
+    w.crash_disk(1, away_ms);
+    let late = w.write(c, 8, 8, false);
+    w.run_until("one is left", |w| in_sync(w) == [false, false, true]);
+    (w, c, late)
+}
+
+#[test]
+fn writes_fail_where_too_few_are_in_sync_and_the_others_have_no_room_to_catch_up() {
+    let (mut w, c, late) = one_full_and_one_away(55, 3000);
+    w.disks[1].full = true;
+    assert_eq!(w.answer(c, late), Err(ClientError::NoSpace));
+    assert_eq!(stamp_at(&mut w, c, 8), late, "it cannot be taken back");
+    // Of a whole block, and of a part of one.
+    for (sector, count) in [(16, 8), (25, 1)] {
+        let later = w.write(c, sector, count, false);
+        assert_eq!(w.answer(c, later), Err(ClientError::NoSpace));
+    }
+    w.disks[1].full = false;
+    w.run_until("two are in sync", |w| in_sync(w) == [false, true, true]);
+    write_done(&mut w, c, 32, 8);
+    assert_eq!(stamp_at(&mut w, c, 8), late);
+    assert_eq!(w.contents(1), w.contents(2));
+}
+
+/// Else a node that is restarted would cost the volume's users their file system.
+#[test]
+fn a_write_waits_for_a_replica_that_is_away_although_another_is_full() {
+    let (mut w, c, late) = one_full_and_one_away(56, 100_000);
+    w.run_for(Duration::from_secs(99));
+    assert!(!w.clients[c].answers.contains_key(&late));
+    assert_eq!(w.answer(c, late), Ok(ClientReply::Done));
+    assert_eq!(in_sync(&w), [false, true, true]);
+}
+
 #[test]
 fn a_full_disk_is_given_up_also_where_others_take_their_time_to_flush() {
     let mut w = World::new(48, 3, 1, 2);
@@ -384,6 +424,7 @@ fn a_write_that_fails_after_a_power_loss_is_not_on_a_rebuild_target_that_is_just
     w.metadata_up = true;
     w.metadata_back();
     w.run_until("an answer", answered);
+    w.disks.iter_mut().for_each(|d| d.full = false);
     w.run_until("redundancy", |w| w.all_in_sync());
     assert_eq!(w.contents(0), w.contents(1));
     assert_eq!(w.contents(2), w.contents(1));

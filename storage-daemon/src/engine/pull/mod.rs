@@ -546,8 +546,12 @@ impl Pull {
         if !self.running() {
             return;
         }
+        let state = match failure {
+            PullFailure::Store(StoreError::NoSpace) => PullState::NoSpace,
+            _ => PullState::Failed,
+        };
         self.failure = Some(failure);
-        self.end(PullState::Failed, out);
+        self.end(state, out);
     }
 
     fn end(&mut self, state: PullState, out: &mut Vec<PullCommand>) {
