@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use std::io::{Read as _, Write as _};
+use std::net::Shutdown;
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
@@ -266,6 +267,62 @@ h.shutdown()
     let server = Server::start(MemoryEngine::new(64 * MIB));
     let script = script.replace("(uri)", &format!("({:?})", server.uri()));
     run("nbdsh", &["-c", &script]);
+}
+
+/// Spec, `NBD_CMD_DISC`: the server handles all outstanding requests. libnbd shuts down its sending side behind that command.
+fn disconnects_with_outstanding_requests(accepted_at_once: usize, pairs: usize, length: u64) {
+    if !have("nbdsh") {
+        return;
+    }
+    let engine = MemoryEngine::slow(64 * MIB, Duration::from_millis(20), accepted_at_once);
+    let server = Server::start(engine);
+    let script = format!(
+        r#"
+old, new = b"o" * {length}, b"n" * 512
+h.pwrite(old, 1 << 20)
+buffers = [nbd.Buffer(len(old)) for _ in range({pairs})]
+cookies = [h.aio_pwrite(nbd.Buffer.from_bytearray(bytearray(new)), 512 * i) for i in range({pairs})]
+cookies += [h.aio_pread(buffer, 1 << 20) for buffer in buffers]
+h.shutdown()
+assert all(h.aio_command_completed(cookie) for cookie in cookies)
+assert all(buffer.to_bytearray() == old for buffer in buffers)
+"#
+    );
+    run("nbdsh", &["-u", &server.uri(), "-c", &script]);
+    let script = format!("assert h.pread(512 * {pairs}, 0) == b'n' * 512 * {pairs}");
+    run("nbdsh", &["-u", &server.uri(), "-c", &script]);
+}
+
+#[test]
+fn who_disconnects_gets_the_answers_to_what_is_under_way() {
+    disconnects_with_outstanding_requests(1000, 1, 512);
+}
+
+#[test]
+fn who_disconnects_gets_the_answers_to_what_was_not_taken_in_yet() {
+    disconnects_with_outstanding_requests(3, 20, 512);
+}
+
+#[test]
+fn who_disconnects_gets_answers_that_are_longer_than_the_socket_takes() {
+    disconnects_with_outstanding_requests(1000, 1, 6 * MIB);
+    disconnects_with_outstanding_requests(1000, 1, 32 * MIB);
+}
+
+#[test]
+fn who_disconnects_gets_the_answers_to_more_than_a_turn_takes() {
+    const FLUSHES: usize = 500;
+    let server = Server::start(MemoryEngine::new(MIB));
+    let mut client = UnixStream::connect(&server.socket).unwrap();
+    let request = |kind| [&b"\x25\x60\x95\x13\0\0\0"[..], &[kind], &[0; 20]].concat();
+    let handshake = b"\0\0\0\x03IHAVEOPT\0\0\0\x01\0\0\0\0".to_vec();
+    let (flush, disconnect) = (request(3), request(2));
+    let bytes = [handshake, flush.repeat(FLUSHES), disconnect].concat();
+    client.write_all(&bytes).unwrap();
+    client.shutdown(Shutdown::Write).unwrap();
+    let mut answers = Vec::new();
+    client.read_to_end(&mut answers).unwrap();
+    assert_eq!(answers.len(), 28 + 16 * FLUSHES);
 }
 
 #[test]

@@ -365,6 +365,8 @@ impl Reactor {
 
     /// Whether the peer has ended the connection already. What it sent before may still be in `input`, or be on its way there, and
     /// `Closed` only follows when it was received. Costs a system call.
+    ///
+    /// The peer of a unix socket that has shut down only its sending side has not: it still listens. TCP does not tell the two apart.
     #[must_use]
     pub fn is_ended_by_peer(&self, conn: ConnId) -> bool {
         let connection = self.connections.get(conn.slot, conn.generation);
@@ -497,7 +499,7 @@ impl Reactor {
         };
         let mute = connection.tls.as_ref().is_some_and(|tls| !tls.is_secured());
         match connection.state {
-            State::Open if !connection.ended && !mute => {
+            State::Open if !mute => {
                 connection.state = State::Lingering;
                 connection.plain_input().received.clear();
                 if let Some(tls) = &mut connection.tls {

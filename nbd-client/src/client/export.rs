@@ -6,6 +6,7 @@
 //!   so it is where the next request is another one.
 //! - A turn takes at most [`BATCH_MAX`] requests off a connection; the rest comes after everybody else had a turn.
 //! - Nothing is taken off a connection that its client gave up: it has sent that again elsewhere.
+//! - Nothing is received while requests are left in the input, or after `NBD_CMD_DISC`: the end of the stream may follow, and would take the answers with it.
 //! - After the engine has stopped, nothing is sent to any client.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -300,6 +301,8 @@ impl Export {
             };
             if peer.leaving && !peer.has_taken() {
                 reactor.input(conn).clear();
+                // It waits for its answers among the stalled ones, which are dropped if they give up.
+                self.stall(now, conn, reactor);
                 break;
             }
             if self.release.is_some() && !peer.is_amid_request() {
@@ -311,6 +314,7 @@ impl Export {
                 return;
             }
             if taken == BATCH_MAX || peer.postponed {
+                reactor.pause_receive(conn);
                 if !std::mem::replace(&mut peer.postponed, true) {
                     self.postponed.push(conn);
                 }
@@ -401,8 +405,17 @@ impl Export {
         for conn in std::mem::take(&mut self.postponed) {
             if let Some(peer) = self.peers.get_mut(&conn) {
                 peer.postponed = false;
-                self.pump(now, conn, reactor);
+                self.resume(now, conn, reactor);
             }
+        }
+    }
+
+    /// Goes on with a connection that was paused, and receives again once all is taken that had come.
+    fn resume(&mut self, now: Time, conn: ConnId, reactor: &mut Reactor) {
+        self.pump(now, conn, reactor);
+        let peer = self.peers.get(&conn);
+        if peer.is_some_and(|peer| !peer.stalled && !peer.postponed) {
+            reactor.resume_receive(conn);
         }
     }
 
@@ -426,10 +439,7 @@ impl Export {
             };
             peer.stalled = false;
             let in_flight = self.requests.len();
-            self.pump(now, conn, reactor);
-            if self.peers.get(&conn).is_some_and(|p| !p.stalled) {
-                reactor.resume_receive(conn);
-            }
+            self.resume(now, conn, reactor);
             progress |= self.requests.len() != in_flight;
         }
         progress || self.commands.len() != before
@@ -573,17 +583,6 @@ impl Export {
         let peers = self.peers.iter_mut();
         let owed = peers.map(|(conn, peer)| peer.owed(reactor.send_queued_bytes(*conn)));
         self.memory.count(self.engine.as_ref(), owed);
-    }
-
-    /// All that was queued for a client is sent.
-    pub fn sent(&mut self, conn: ConnId) {
-        if self.draining.is_some()
-            && let Some(peer) = self.peers.get_mut(&conn)
-            && !peer.dirty
-        {
-            peer.dirty = true;
-            self.dirty.push(conn);
-        }
     }
 }
 

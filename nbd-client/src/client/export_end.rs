@@ -9,6 +9,8 @@
 //! - A client that waits too long for an answer ends the connection, and sends its requests again on another one: the kernel does after
 //!   `device::TIMEOUT_SECONDS`. What still lies in the old one is then never begun. It would be the newest write of its blocks, and
 //!   undo what was written, and answered, since.
+//! - A client that shuts down only its sending side behind `NBD_CMD_DISC`, as libnbd does, has not given up: it waits for its answers. Only a
+//!   unix socket shows the difference. Over TCP it counts as one that gave up, for a request that fails is better than a write that is undone.
 
 use std::os::fd::OwnedFd;
 use std::time::Duration;
@@ -176,6 +178,17 @@ impl Export {
                 peer.dirty = true;
                 self.dirty.push(conn);
             }
+        }
+    }
+
+    /// All that was queued for a client is sent.
+    pub fn sent(&mut self, conn: ConnId) {
+        if self.draining.is_some()
+            && let Some(peer) = self.peers.get_mut(&conn)
+            && !peer.dirty
+        {
+            peer.dirty = true;
+            self.dirty.push(conn);
         }
     }
 

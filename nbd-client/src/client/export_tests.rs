@@ -15,6 +15,7 @@ use crate::engine::{ReadSegment, ReadSegments, SessionStats};
 const START: Time = Time(5_000_000_000);
 const READ: u16 = 0;
 const WRITE: u16 = 1;
+const DISCONNECT: u16 = 2;
 const FLUSH: u16 = 3;
 const MIB: u32 = 1 << 20;
 /// Requests that the engine accepts until it is told of a tick.
@@ -90,7 +91,11 @@ fn fixture(kinds: &[u16]) -> Fixture {
     let (ours, client) = UnixStream::pair().unwrap();
     let mut sent = Vec::new();
     for kind in kinds {
-        let length = if *kind == FLUSH { 0 } else { 512 };
+        let length = if matches!(*kind, READ | WRITE) {
+            512
+        } else {
+            0
+        };
         sent.extend(request(*kind, length));
     }
     let conn = reactor.adopt_with(ours.into(), &sent).unwrap();
@@ -511,6 +516,20 @@ fn what_a_limit_holds_back_goes_with_a_connection_that_was_given_up() {
     f.at(6000);
     assert_eq!(f.given()[1], 2, "nothing passes that nobody waits for");
     assert_eq!(f.export.requests.len(), 2, "those that the engine has");
+}
+
+#[test]
+fn what_a_limit_holds_back_of_a_client_that_leaves_passes_only_while_it_listens() {
+    let mut f = fixture(&[WRITE, WRITE, WRITE, WRITE, DISCONNECT]);
+    f.limit(1, 1);
+    f.client.shutdown(Shutdown::Write).unwrap();
+    f.pump();
+    f.at(1000);
+    assert_eq!(f.given()[1], 3);
+    f.client.shutdown(Shutdown::Both).unwrap();
+    f.at(2000);
+    assert_eq!(f.given()[1], 3);
+    assert_eq!(f.export.gone, [f.conn]);
 }
 
 #[test]

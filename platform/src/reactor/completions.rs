@@ -85,6 +85,7 @@ impl Reactor {
                 connection.input.received.clear();
                 self.mark(slot);
             }
+            (State::Lingering, Ok(0)) if !connection.finished => connection.ended = true,
             (State::Lingering, _) => self.close(conn),
             (State::Releasing, Ok(1..)) => events.extend(self.released(slot)),
             (State::Releasing, Err(error)) if is_cancelled(&error) => {

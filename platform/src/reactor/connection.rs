@@ -8,7 +8,7 @@
 //! | Connecting, Open | failure, end of stream | Dead (Closed is reported) |
 //! | Connecting, Open | `close` | Dead (nothing is reported) |
 //! | Open | `close_after_send` | Lingering |
-//! | Lingering | end of stream, failure, deadline, `close` | Dead (nothing is reported) |
+//! | Lingering | end of stream and everything sent, failure, deadline, `close` | Dead (nothing is reported) |
 //! | Open | `release` | Releasing |
 //! | Releasing | everything sent, no operation in flight | Dead (Released is reported) |
 //! | Releasing | failure, end of stream | Dead (Closed is reported) |
@@ -55,7 +55,7 @@ pub(super) struct Connection {
     pub connect_in_flight: bool,
     /// The consumer wants nothing more for now.
     pub paused: bool,
-    /// The peer's end of stream came while paused.
+    /// The peer's end of stream came while paused, or while lingering with something left to send.
     pub ended: bool,
     /// The consumer wants to hear when everything is sent.
     pub sent_wanted: bool,
@@ -191,7 +191,7 @@ impl Connection {
                     && !self.input.in_flight()
                     && self.unused() < super::input::INPUT_MAX
             }
-            State::Lingering => !self.input.in_flight(),
+            State::Lingering => !self.ended && !self.input.in_flight(),
             State::Connecting | State::Releasing | State::Dead { .. } => false,
         }
     }

@@ -120,7 +120,7 @@ pub(super) fn connect_outcome(socket: impl AsFd) -> io::Result<()> {
     sockopt::socket_error(socket)?.map_err(io::Error::from)
 }
 
-/// Whether the peer has ended the connection, also if there is still something to read from before.
+/// Whether the peer has ended the connection, also if there is still something to read from before. A unix socket that is half closed is not ended.
 pub(super) fn is_ended(socket: &OwnedFd) -> bool {
     let now = Timespec {
         tv_sec: 0,
@@ -128,7 +128,9 @@ pub(super) fn is_ended(socket: &OwnedFd) -> bool {
     };
     // Hang-ups and errors are told without being asked for.
     let mut asked = [PollFd::new(socket, PollFlags::RDHUP)];
+    let is_unix = || getsockname(socket).is_ok_and(|a| a.address_family() == AddressFamily::UNIX);
     poll(&mut asked, Some(&now)).is_ok_and(|found| found > 0)
+        && !(asked[0].revents() == PollFlags::RDHUP && is_unix())
 }
 
 /// What TCP knows of the peer; `None`: the socket is of another kind.

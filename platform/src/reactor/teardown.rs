@@ -91,7 +91,7 @@ impl Reactor {
             && !connection.finished
         {
             connection.finished = true;
-            if !connection.shutdown(Shutdown::Write) {
+            if connection.ended || !connection.shutdown(Shutdown::Write) {
                 self.close(conn);
             }
         }

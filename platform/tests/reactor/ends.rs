@@ -217,13 +217,55 @@ fn close_after_send_delivers_everything_even_if_the_peer_still_sends() {
         reactor.close_after_send(conn);
         Some(())
     });
+    assert!(received_by(peer, &mut reactor) == stream(4, 2_000_000));
+}
+
+/// What a peer has received when it ends; nothing is reported meanwhile.
+fn received_by(peer: thread::JoinHandle<Vec<u8>>, reactor: &mut Reactor) -> Vec<u8> {
     let (mut events, deadline) = (Vec::new(), reactor.now().after(PATIENCE));
     while !peer.is_finished() {
         let step = reactor.now().after(Duration::from_millis(10));
         reactor.wait(Some(step), &mut events).unwrap();
         assert!(reactor.now() < deadline && events.is_empty(), "{events:?}");
     }
-    assert!(peer.join().unwrap() == stream(4, 2_000_000));
+    peer.join().unwrap()
+}
+
+#[test]
+fn close_after_send_delivers_everything_to_a_peer_that_only_listens() {
+    for is_known_before in [false, true] {
+        let mut reactor = reactor();
+        let (ours, mut theirs) = UnixStream::pair().unwrap();
+        let conn = reactor.adopt(OwnedFd::from(ours)).unwrap();
+        // A receive is in flight from now on.
+        reactor.wait(Some(reactor.now()), &mut Vec::new()).unwrap();
+        reactor.pause_receive(conn);
+        theirs.shutdown(std::net::Shutdown::Write).unwrap();
+        if is_known_before {
+            let soon = reactor.now().after(Duration::from_millis(20));
+            reactor.wait(Some(soon), &mut Vec::new()).unwrap();
+        }
+        assert!(!reactor.is_ended_by_peer(conn));
+        reactor.send(conn, stream(4, 6_000_000));
+        reactor.close_after_send(conn);
+        let peer = thread::spawn(move || {
+            let mut received = Vec::new();
+            theirs.read_to_end(&mut received).unwrap();
+            received
+        });
+        assert!(received_by(peer, &mut reactor) == stream(4, 6_000_000));
+    }
+}
+
+#[test]
+fn over_tcp_the_end_of_the_stream_is_all_that_shows_of_a_peer_that_is_gone() {
+    let mut reactor = reactor();
+    let listener = std::net::TcpListener::bind(LOCAL).unwrap();
+    drop(TcpStream::connect(listener.local_addr().unwrap()).unwrap());
+    let (ours, _) = listener.accept().unwrap();
+    assert_eq!(ours.peek(&mut [0]).unwrap(), 0);
+    let conn = reactor.adopt(OwnedFd::from(ours)).unwrap();
+    assert!(reactor.is_ended_by_peer(conn));
 }
 
 #[test]
