@@ -345,8 +345,8 @@ grep -h ' executions ' "$logs/fuzz.log"
 end_to_end e2e_quiet "$used_there" $quiet --nocapture
 
 count() {
-    # "test result: ok. 3 passed; 0 failed; ..." of every runner
-    grep -h '^test result' "$logs"/*.log | sed "s/.* \([0-9]*\) $1.*/\1/" | awk '{ n += $1 } END { print n + 0 }'
+    # "test result: ok. 3 passed; 0 failed; ..." of every runner; unit.log repeats those that failed.
+    grep -h --exclude=unit.log '^test result' "$logs"/*.log | sed "s/.* \([0-9]*\) $1.*/\1/" | awk '{ n += $1 } END { print n + 0 }'
 }
 
 echo
