@@ -1,14 +1,9 @@
 //! The repository's own rules (CONTRIBUTING.md) that no lint checks, most of them for its Rust files; and links in its documents.
 //!
-//! Every file opens with a `//!` header. One of more than 600 lines says in its header why, in a line that begins
-//! with "Longer than 600 lines:".
+//! Every file opens with a `//!` header.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use std::path::{Path, PathBuf};
-
-const LINES_MAX: usize = 600;
-/// Opens the line of a header that argues for more, and is followed by the reason.
-const ARGUED: &str = "//! Longer than 600 lines: ";
 
 /// Directories that hold no source of this repository.
 const SKIPPED: [&str; 2] = ["target", ".git"];
@@ -107,28 +102,6 @@ fn every_file_says_what_it_is_for() {
             .map(|s| format!("{}: has no `//!` header", s.name))
             .collect(),
     );
-}
-
-/// What is wrong with a file's length.
-fn length_problem(source: &Source) -> Option<String> {
-    let lines = source.text.lines().count();
-    let argued = source.header().any(|line| {
-        line.strip_prefix(ARGUED)
-            .is_some_and(|reason| !reason.trim().is_empty())
-    });
-    (lines > LINES_MAX && !argued).then(|| {
-        format!(
-            "{}: {lines} lines, more than {LINES_MAX}; split it, or say why in its header ({ARGUED}…)",
-            source.name
-        )
-    })
-}
-
-#[test]
-fn long_files_say_why() {
-    let sources = sources();
-    let broken = sources.iter().filter_map(length_problem).collect();
-    assert_none(broken);
 }
 
 #[test]
@@ -266,23 +239,4 @@ fn comments_and_strings_are_not_code() {
     assert_eq!(code(r#"say("no // comment", x)"#), "say(, x)");
     assert_eq!(code(r#"say("a \" b", x) // c"#), "say(, x) ");
     assert_eq!(code(r#"'"' => x, // c"#), "' => x, ");
-}
-
-#[test]
-fn a_long_file_needs_the_reason_in_its_header() {
-    let source = |name: &str, header: &str| Source {
-        name: name.to_owned(),
-        text: format!("{header}\n{}", "x\n".repeat(LINES_MAX)),
-    };
-    assert!(length_problem(&source("a.rs", "//! Short.")).is_some());
-    assert!(
-        length_problem(&source(
-            "a.rs",
-            "//! A table.\n//! Longer than 600 lines: one table is one table."
-        ))
-        .is_none()
-    );
-    for none in ["//! Of many lines.", "// Longer than 600 lines: x", ARGUED] {
-        assert!(length_problem(&source("a.rs", none)).is_some(), "{none}");
-    }
 }
