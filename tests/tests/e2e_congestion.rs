@@ -1,0 +1,1 @@
+//! Slow links, slow replicas and long requests.

@@ -1,0 +1,1 @@
+//! Access modes, file system options and snapshot restores of claims.

@@ -1,0 +1,1 @@
+//! Cluster health as `cluster status`, the dashboard and the alerts report it.

@@ -1,0 +1,1 @@
+//! Pod failover against a real Kubernetes API server.

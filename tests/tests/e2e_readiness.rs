@@ -1,0 +1,1 @@
+//! Disk discovery, readiness probes and upgrade checks of the chart.
