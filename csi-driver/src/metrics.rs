@@ -39,6 +39,41 @@ pub const SHARE_SERVERS_BEGUN: Metric = Metric::counter(
     &["reason"],
     "Servers of shared file systems begun, by reason: first, or why the one before was given up (gone, ended, stopped, silent, late)",
 );
+/// Lost nodes with attachments.
+pub const POD_FAILOVER_LOST_NODES: Metric = Metric::gauge(
+    "ashlar_csi_pod_failover_lost_nodes",
+    Unit::Count,
+    &[],
+    "Nodes that both Kubernetes and Ashlar have lost and that still have Ashlar volumes attached; reported by the controller that leads pod failover",
+);
+/// Lost nodes that wait for the end of a mass outage.
+pub const POD_FAILOVER_SUSPENDED: Metric = Metric::gauge(
+    "ashlar_csi_pod_failover_suspended_nodes",
+    Unit::Count,
+    &[],
+    "Lost nodes whose pods are not failed over because most nodes are down, or were within the last minute",
+);
+/// Pods that stay on lost nodes.
+pub const POD_FAILOVER_SKIPPED: Metric = Metric::gauge(
+    "ashlar_csi_pod_failover_skipped_pods",
+    Unit::Count,
+    &[],
+    "Pods with Ashlar volumes that pod failover leaves on a lost node; an Event on each pod gives the reason",
+);
+/// Completed steps of pod failover.
+pub const POD_FAILOVER_STEPS: Metric = Metric::counter(
+    "ashlar_csi_pod_failover_steps_total",
+    Unit::Count,
+    &["step"],
+    "Completed steps of pod failover: fence_volume, delete_pod, delete_attachment",
+);
+/// Failed attempts of pod failover.
+pub const POD_FAILOVER_ERRORS: Metric = Metric::counter(
+    "ashlar_csi_pod_failover_errors_total",
+    Unit::Count,
+    &[],
+    "Attempts to fail over a node that ended with an error and are retried",
+);
 /// Beginnings of the methods that change something: those are traced.
 const TRACED: [&str; 11] = [
     "Create",
@@ -54,7 +89,17 @@ const TRACED: [&str; 11] = [
     "NodeExpand",
 ];
 /// All of them.
-pub const ALL: &[Metric] = &[RPC_SECONDS, STAGE_SECONDS, SHARES, SHARE_SERVERS_BEGUN];
+pub const ALL: &[Metric] = &[
+    RPC_SECONDS,
+    STAGE_SECONDS,
+    SHARES,
+    SHARE_SERVERS_BEGUN,
+    POD_FAILOVER_LOST_NODES,
+    POD_FAILOVER_SUSPENDED,
+    POD_FAILOVER_SKIPPED,
+    POD_FAILOVER_STEPS,
+    POD_FAILOVER_ERRORS,
+];
 
 /// Measures a step of staging.
 pub async fn step<T>(name: &'static str, work: impl Future<Output = T>) -> T {

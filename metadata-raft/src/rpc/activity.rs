@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use ashlar_proto::ids::{ClientId, DiskId, VolumeId};
+use ashlar_proto::ids::{ClientId, DiskId, NodeId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
 
 use super::alerts::Lasting;
@@ -192,6 +192,16 @@ fn has(state: &State, volume: &Volume, client: ClientId) -> bool {
     all.any(|a| a.client == client)
 }
 
+/// The node on which a client uses a volume, as its primary, a secondary or read-only.
+fn client_node(state: &State, volume: &[u8], client: ClientId) -> Option<NodeId> {
+    let volume = state.volume(VolumeId::from_slice(volume)?)?;
+    let sharers = state.sharing(volume.id).into_iter();
+    let sharers = sharers.flat_map(|s| &s.sharers).map(|s| (s.client, s.node));
+    let users = state.users(volume).map(|a| (a.client, a.node));
+    let (_, node) = users.chain(sharers).find(|(user, _)| *user == client)?;
+    Some(node)
+}
+
 fn rates(told: &pb::VolumeActivity, period: Duration) -> Rates {
     let seconds = period.as_secs_f64();
     let ms = |us: u64| us as f64 / 1000.0;
@@ -272,6 +282,11 @@ impl Member {
                 .hear(now, client, request.speaks_level);
             if !had.is_empty() {
                 liveness.hear_client(now, client);
+            }
+            // A node without disks sends no heartbeats: these reports show that it is alive.
+            let mut reported = request.volumes.iter();
+            if let Some(node) = reported.find_map(|v| client_node(&state, &v.volume_id, client)) {
+                liveness.hear_attacher(now, node);
             }
         }
         let mut board = self.activity.lock();

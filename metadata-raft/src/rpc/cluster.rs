@@ -471,8 +471,10 @@ pub(super) fn attacher(request: pb::RegisterNodeRequest) -> Attacher {
 
 fn node_message(node: &Node, view: &View<'_>) -> pb::Node {
     let age = view.liveness.age(view.now, node.id);
+    let silence = view.liveness.absence(view.now, node.id).unwrap_or_default();
     let (speaks_level, release) = view.liveness.speaks(node.id).cloned().unwrap_or_default();
     pb::Node {
+        silence_ms: u64::try_from(silence.as_millis()).unwrap_or(u64::MAX),
         speaks_level,
         release,
         node_id: node.id.to_vec(),
