@@ -7,6 +7,7 @@
 //!   does not keep the others from being served.
 
 mod admission;
+mod identity;
 mod labels;
 mod missing;
 mod places;
@@ -17,7 +18,7 @@ pub(crate) mod tests;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -81,6 +82,9 @@ pub struct DiskReport {
 pub struct Daemon {
     config: ServeConfig,
     node: NodeId,
+    /// See `identity`.
+    instance_key: Vec<u8>,
+    is_duplicate: AtomicBool,
     admin_address: SocketAddr,
     metadata: Members,
     cluster: OnceCell<ClusterId>,
@@ -107,6 +111,8 @@ impl Daemon {
     ) -> Self {
         Self {
             node: file.node(),
+            instance_key: identity::instance_key(&config.data_dir),
+            is_duplicate: AtomicBool::new(identity::marker(&config.data_dir).exists()),
             config,
             admin_address,
             metadata,

@@ -77,7 +77,7 @@ struct Client {
 
 /// What the thread owns.
 pub(crate) struct DiskThread {
-    path: PathBuf,
+    pub(crate) path: PathBuf,
     failure_note: Option<PathBuf>,
     listen: SocketAddr,
     local_sockets: Option<PathBuf>,
@@ -259,7 +259,10 @@ impl DiskThread {
             Event::Disk { completion, .. } if completion.token == probe::TOKEN => {
                 self.looked_after_disk(&completion.result);
             }
-            Event::Disk { completion, .. } => self.step(EngineEvent::Disk(completion)),
+            Event::Disk { completion, .. } => {
+                self.probe.watchdog.completed(completion.token);
+                self.step(EngineEvent::Disk(completion));
+            }
             Event::Sent { .. } | Event::Released { .. } | Event::Woken => {}
         }
     }
@@ -407,10 +410,16 @@ impl DiskThread {
                 match self.reactor.disk_cached(self.disk, command) {
                     // Within the same round: its answer leaves with the others.
                     Ok(completion) => self.follow_ups.push_back(EngineEvent::Disk(completion)),
-                    Err(command) => self.reactor.disk(self.disk, command),
+                    Err(command) => {
+                        self.probe.watchdog.submitted(&command);
+                        self.reactor.disk(self.disk, command);
+                    }
                 }
             }
-            EngineCommand::Admin { tag, reply } => {
+            EngineCommand::Admin { tag, mut reply } => {
+                if let AdminReply::Status(status) = &mut reply {
+                    status.hung = self.probe.watchdog.is_hung();
+                }
                 if let Some(answer) = self.waiting.remove(&tag) {
                     // Whoever asked may have given up.
                     let _ = answer.send(reply);

@@ -5,6 +5,9 @@
 //! - One read at a time, and the store hears nothing of it.
 //! - A disk is gone when [`TRIES`] reads in a row failed, of both copies by turns: the way to it may fail for a moment, and one sector for good.
 //!   So is one with something else in their place: a file that was cut off gets longer with the next write.
+//! - A read that never completes is the [`Watchdog`]'s to notice.
+
+mod watchdog;
 
 use std::io;
 use std::time::Duration;
@@ -13,6 +16,7 @@ use ashlar_platform::clock::Time;
 use ashlar_platform::disk::{DiskCommand, IoToken};
 use bytes::Bytes;
 
+use self::watchdog::Watchdog;
 use crate::engine::EngineEvent;
 use crate::format::{IO_BLOCK, SUPERBLOCK_OFFSETS, Superblock};
 use crate::node::DiskThread;
@@ -34,6 +38,9 @@ pub(crate) struct Probe {
     next_at: Time,
     /// In a row.
     failed: usize,
+    pub watchdog: Watchdog,
+    /// Whether the log last said that the disk is hung.
+    logged_hung: bool,
 }
 
 impl Probe {
@@ -58,6 +65,7 @@ impl Probe {
             Err(error) => Some(error.to_string()),
         };
         self.waits = false;
+        self.watchdog.progressed();
         self.failed = if fault.is_none() { 0 } else { self.failed + 1 };
         self.next_at = now.after(if fault.is_none() { PERIOD } else { PAUSE });
         fault.filter(|_| self.failed >= TRIES)
@@ -68,6 +76,17 @@ impl DiskThread {
     /// Begins a read if it is time for one. To be called with every question of the daemon: it asks twice a second.
     pub(crate) fn look_after_disk(&mut self) {
         let now = self.reactor.now();
+        self.probe.watchdog.tick(now, self.probe.waits);
+        let is_hung = self.probe.watchdog.is_hung();
+        if std::mem::replace(&mut self.probe.logged_hung, is_hung) != is_hung {
+            let path = self.path.display();
+            match is_hung {
+                true => tracing::error!(%path,
+                    "a disk is hung: its I/O neither completes nor fails. It gets no new replicas, \
+                     and its replicas move if it stays hung. Check the kernel log of this node"),
+                false => tracing::info!(%path, "a hung disk completes I/O again"),
+            }
+        }
         if let Some(read) = self.probe.due(now) {
             self.reactor.disk(self.disk, read);
         }

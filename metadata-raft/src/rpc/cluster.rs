@@ -13,6 +13,7 @@ use tonic::Status;
 use super::carried::Comes;
 use super::convert;
 use super::garbage::{Answers, answer_number, garbage, volume_bytes};
+use super::identity::is_registered;
 use super::liveness::{DiskReport, View};
 use super::member::{Fault, Member};
 use super::part_service;
@@ -91,6 +92,7 @@ impl Member {
         };
         let request = convert::request_key(&request.request_id)?;
         self.linearize().await?;
+        self.check_registration(&node)?;
         let same = self.shared.state().node(node.id) == Some(&node);
         let node = if same {
             node
@@ -186,8 +188,10 @@ impl Member {
             generation: request.generation,
             opens: request.opens,
         };
+        let instance = request.instance;
         let (request, opens) = (convert::request_key(&request.request_id)?, request.opens);
         self.linearize().await?;
+        self.claim_node(disk.node, instance.as_ref())?;
         if let Some(operation) = self.with_view(|_, view| comes.judge(view))? {
             self.propose(Command { request, operation }).await?;
             self.liveness().give(disk.id);
@@ -220,6 +224,14 @@ impl Member {
         let node = convert::id("node_id", &request.node_id, NodeId::from_slice)?;
         let speaks = request.speaks_level.max(level::FIRST);
         self.check_level(&storage_daemon_of(&node), speaks, &request.release)?;
+        let instance = request.instance.as_ref();
+        if request.claim_only {
+            // A new leader may not have applied the node's registration yet.
+            self.linearize().await?;
+            self.claim_node(node, instance)?;
+            return Ok(pb::HeartbeatResponse::default());
+        }
+        self.claim_node(node, instance)?;
         self.liveness().hear_level(node, speaks, &request.release);
         let (feature_level, feature_level_release) = {
             let state = self.shared.state();
@@ -248,7 +260,12 @@ impl Member {
         let mut reports = Vec::new();
         {
             let state = self.shared.state();
-            response.known = state.node(node).is_some();
+            let record = state.node(node);
+            response.known = record.is_some_and(|n| instance.is_none_or(|i| is_registered(n, i)));
+            if record.is_some() {
+                let mut liveness = self.liveness();
+                liveness.owners.count_heartbeat(node, instance.is_some());
+            }
             // One that waits to be recovered does not know the keys of the lost one, with whose tickets volumes are still in use.
             let is_named = !state.cluster().is_nil();
             response.tickets = is_named.then(|| self.ticket_trust(&state));
@@ -270,6 +287,7 @@ impl Member {
                 });
                 response.known &= registered || status.failed;
                 if registered {
+                    self.liveness().hear_hung(Instant::now(), id, status.hung);
                     self.activity.hear_disk(Instant::now(), id, status);
                     let volumes = volume_bytes(status);
                     let report = DiskReport {

@@ -3,6 +3,7 @@
 //! Invariants:
 //! - A node is dead when no heartbeat came for [`DEAD_AFTER`], and a disk when none told of it for [`MISSING_FOR`] longer: it may be busy, or
 //!   being opened. One that its daemon does not have is gone, and dead at once. It is lost no sooner than others: it may come back.
+//! - A disk that its daemon reports as hung is dead at once, and is lost if it stays hung.
 //! - A new leader has heard nobody yet, and presumes everyone alive for one grace period.
 //! - While the leader stands still nobody grows more silent. It notices by itself, before anybody is judged ([`Liveness::look`]).
 
@@ -14,6 +15,7 @@ use ashlar_proto::ids::{ClientId, DiskId, NodeId, VolumeId};
 
 use super::client_levels::ClientLevels;
 use super::garbage::Remains;
+use super::identity::Owners;
 use super::layers::DiskLayers;
 use super::tickets::TicketReports;
 use crate::model::{AttachMode, Attachment, Disk, State};
@@ -76,6 +78,8 @@ pub struct Liveness {
     served: BTreeMap<DiskId, Instant>,
     /// Disks that the daemon of their node does not have, as it said last.
     gone: BTreeSet<DiskId>,
+    /// Since when disks have been reported as hung.
+    hung: BTreeMap<DiskId, Instant>,
     /// When disks last told of a rebuild, or were to begin with one.
     rebuilds: BTreeMap<DiskId, Instant>,
     layers: BTreeMap<DiskId, DiskLayers>,
@@ -86,6 +90,8 @@ pub struct Liveness {
     pub tickets: TicketReports,
     /// What volume clients speak.
     pub client_levels: ClientLevels,
+    /// The daemon that owns each node id.
+    pub(super) owners: Owners,
 }
 
 impl Liveness {
@@ -119,6 +125,7 @@ impl Liveness {
             .chain(self.clients.values_mut())
             .chain(self.client_levels.heard_at())
             .chain(self.served.values_mut())
+            .chain(self.hung.values_mut())
             .chain(self.rebuilds.values_mut())
             .chain(&mut self.leading_since);
         for at in heard {
@@ -165,6 +172,20 @@ impl Liveness {
         }
     }
 
+    /// Records whether a daemon reports a registered disk as hung.
+    pub fn hear_hung(&mut self, now: Instant, disk: DiskId, is_hung: bool) {
+        if is_hung {
+            self.hung.entry(disk).or_insert(now);
+        } else {
+            self.hung.remove(&disk);
+        }
+    }
+
+    /// Whether the last report of a disk said that its I/O does not complete.
+    pub fn is_hung(&self, disk: DiskId) -> bool {
+        self.hung.contains_key(&disk)
+    }
+
     /// A daemon said which disks it has, whether it tells of them now or not; `registered` are those of its node.
     pub fn hear_own(&mut self, own: &BTreeSet<DiskId>, registered: impl Iterator<Item = DiskId>) {
         for disk in registered {
@@ -180,6 +201,7 @@ impl Liveness {
     pub fn give(&mut self, disk: DiskId) {
         self.disks.remove(&disk);
         self.gone.remove(&disk);
+        self.hung.remove(&disk);
     }
 
     /// A rebuild begins onto a disk where none was under way.
@@ -238,6 +260,7 @@ impl Liveness {
         self.disks.remove(&disk);
         self.served.remove(&disk);
         self.gone.remove(&disk);
+        self.hung.remove(&disk);
         self.rebuilds.remove(&disk);
         self.layers.remove(&disk);
         self.remains.remove(&disk);
@@ -249,6 +272,7 @@ impl Liveness {
         self.attachers.remove(&node);
         self.speaks.remove(&node);
         self.tickets.forget(node);
+        self.owners.forget(node);
     }
 
     /// Counts an answer to a heartbeat.
@@ -289,11 +313,14 @@ impl Liveness {
     }
 
     /// How long a disk has been silent: as long as its node; or, if that is heard, since it ought to have been told of.
+    /// The time for which it has been hung counts as well.
     fn disk_age(&self, now: Instant, node: NodeId, disk: DiskId) -> Option<Duration> {
         let told = self.served.get(&disk).copied().or(self.leading_since)?;
         let untold = now.saturating_duration_since(told);
         let missing = untold.saturating_sub(MISSING_FOR);
-        Some(missing.max(self.age(now, node)?))
+        let hung = self.hung.get(&disk).copied().unwrap_or(now);
+        let hung = now.saturating_duration_since(hung);
+        Some(missing.max(hung).max(self.age(now, node)?))
     }
 
     /// Time since anything on a node was heard, a storage daemon or what only attaches volumes.
@@ -339,7 +366,8 @@ impl View<'_> {
         };
         let age = self.liveness.disk_age(self.now, node, disk);
         let is_heard = age.is_some_and(|age| age < patience);
-        is_heard && !self.is_gone(disk) && !self.liveness.disk(disk).failed
+        let works = !self.liveness.disk(disk).failed && !self.liveness.is_hung(disk);
+        is_heard && !self.is_gone(disk) && works
     }
 
     /// Whether the disk's node may still have it, also where it is only being opened there, or the node has been silent for moments.

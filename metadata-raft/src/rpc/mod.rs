@@ -23,6 +23,7 @@ mod cluster;
 mod convert;
 mod dashboard;
 mod garbage;
+mod identity;
 mod layers;
 mod level_loop;
 pub mod liveness;

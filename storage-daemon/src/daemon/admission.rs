@@ -5,6 +5,7 @@
 //!   of it (`dd`).
 //! - For one that was opened here it is asked, too, but nobody waits for metadata that do not answer: clients go on without them. What they would have
 //!   said is found out when the disk is registered, and then it is opened anew.
+//! - No disk is opened while another daemon has this node's identity (`identity`).
 //! - A cluster below the second feature level does not know, and is not asked.
 
 use std::path::Path;
@@ -13,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use ashlar_platform::random::request_id;
 use ashlar_proto::disk_secret::DiskSecret;
+use ashlar_proto::identity_conflict::IdentityConflict;
 use ashlar_proto::ids::{ClusterId, DiskId, NodeId};
 use ashlar_proto::rpc::metadata::{Disk, GetClusterRequest, RegisterDiskRequest};
 use nbd_client::client::is_about_the_member;
@@ -59,6 +61,9 @@ impl Leave {
             Ok(known) => return Self::Given(known.generation.max(own.unwrap_or(0))),
             Err(status) => status,
         };
+        if IdentityConflict::of(&status).is_some() {
+            return Self::Awaited(status.message().to_owned());
+        }
         match (status.code(), own) {
             (Code::AlreadyExists, _) => Self::OldCopy,
             (_, Some(generation)) => Self::Given(generation),
@@ -92,17 +97,22 @@ impl Daemon {
             if superblock.disk != disk {
                 return Err(DiskError::Replaced { path: owned, disk });
             }
-            let asked = self.ask(path, &superblock, secret.as_ref());
-            let answer = tokio::time::timeout(ANSWER_TIMEOUT, asked).await;
-            let silent = |_| Err(Status::deadline_exceeded("no answer in time"));
-            match Leave::of(answer.unwrap_or_else(silent), self.node, own) {
+            let leave = if self.is_duplicate() {
+                Leave::Awaited("another daemon has this node's identity".to_owned())
+            } else {
+                let asked = self.ask(path, &superblock, secret.as_ref());
+                let answer = tokio::time::timeout(ANSWER_TIMEOUT, asked).await;
+                let silent = |_| Err(Status::deadline_exceeded("no answer in time"));
+                Leave::of(answer.unwrap_or_else(silent), self.node, own)
+            };
+            match leave {
                 Leave::Given(generation) => return Ok((superblock, generation)),
                 Leave::OldCopy => return Err(DiskError::OldCopy { path: owned, disk }),
                 Leave::Refused(why) => return Err(DiskError::NotGiven { path: owned, why }),
                 Leave::Awaited(why) if !is_told => {
                     is_told = true;
                     tracing::info!(%disk, path = %path.display(), why,
-                        "a disk that was never opened here waits until the metadata cluster says whether it may be");
+                        "a disk waits until the metadata cluster allows this daemon to open it");
                 }
                 Leave::Awaited(_) => {}
             }
@@ -144,6 +154,7 @@ impl Daemon {
             secret: secret.iter().flat_map(|s| s.0).collect(),
             generation: found.generation,
             opens: true,
+            instance: Some(self.instance()),
             ..RegisterDiskRequest::default()
         };
         self.tell(&request).await
@@ -185,6 +196,7 @@ impl Daemon {
             secret: report.secret.iter().flat_map(|s| s.0).collect(),
             generation: report.generation,
             opens: false,
+            instance: Some(self.instance()),
         }
     }
 
@@ -197,7 +209,8 @@ impl Daemon {
         request: RegisterDiskRequest,
     ) -> Result<(), Status> {
         let registered = self.tell(&request).await;
-        if registered.as_ref().is_err_and(is_about_the_member) {
+        let is_conflict = |status: &Status| IdentityConflict::of(status).is_some();
+        if (registered.as_ref()).is_err_and(|s| is_about_the_member(s) || is_conflict(s)) {
             return registered.map(drop);
         }
         let known = match &registered {
@@ -222,7 +235,7 @@ impl Daemon {
     }
 
     /// Opens a disk once more, if it may be, knowing how new it was.
-    async fn open_anew(self: Arc<Self>, disk: DiskId, generation: u64) {
+    pub(super) async fn open_anew(self: Arc<Self>, disk: DiskId, generation: u64) {
         self.file.lock().await.opened(disk, generation);
         let slots = self.disks.lock().await.clone();
         let Some((path, _)) = slots.into_iter().find(|(_, slot)| slot.disk == disk) else {

@@ -211,6 +211,7 @@ impl<S: ChunkStore> DiskEngine<S> {
                 Life::Failed(message) => Some(message.clone()),
                 _ => None,
             },
+            hung: false,
             volumes: self.held(),
         }
     }

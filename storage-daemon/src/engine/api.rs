@@ -249,6 +249,8 @@ pub struct EngineStatus {
     pub clients: BTreeSet<ClientId>,
     /// Why the disk is not served, if so.
     pub failure: Option<String>,
+    /// Whether the disk's I/O has stopped completing. The disk's thread sets it, not the engine.
+    pub hung: bool,
     /// Volumes with a replica here, or one that is being made, and their fences, ascending.
     pub volumes: Vec<(VolumeId, Epoch)>,
     /// Layer lists, and what is left to be merged under them.

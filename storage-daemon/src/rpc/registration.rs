@@ -4,6 +4,7 @@
 //! Invariants:
 //! - Node and disks are registered before they are reported, and again whenever an address, an
 //!   incarnation or a label changed or the cluster does not know the node.
+//! - The node's identity is claimed before the node is registered. A duplicate sends nothing.
 //! - A layer list is given to the disk again until a heartbeat reports its revision.
 //! - A replica is dropped only if its fence is not above the epoch that the order names.
 //! - No disk holds up the heartbeats, neither one that is busy nor one that the cluster refuses: a daemon that is silent for two seconds
@@ -15,11 +16,12 @@ use std::time::{Duration, Instant};
 
 use ashlar_platform::level;
 use ashlar_platform::random::request_id;
+use ashlar_proto::identity_conflict::IdentityConflict;
 use ashlar_proto::ids::{CHUNK_SIZE, DiskId, Epoch, PAGE_SIZE, SnapshotNumber, VolumeId};
 use ashlar_proto::layers::LayerList;
 use ashlar_proto::rpc::metadata::{
-    DiskStatus, DropReplica, Flatten, HeartbeatRequest, HeartbeatResponse, OwnDisks, RebuildPace,
-    RegisterNodeRequest, ReplicaLayers, SetLayers, TicketTrust,
+    CareOrders, DiskStatus, DropReplica, Flatten, HeartbeatRequest, HeartbeatResponse, OwnDisks,
+    RebuildPace, RegisterNodeRequest, ReplicaLayers, SetLayers, TicketTrust,
 };
 use ashlar_proto::ticket::PublicKey;
 use futures::future::join_all;
@@ -42,6 +44,8 @@ const INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_millis(50), Durati
 const DISK_TIMEOUT: Duration = Duration::from_millis(500);
 /// After a refusal that only an operator can end.
 const REFUSED_PAUSE: Duration = Duration::from_secs(5);
+/// How often a duplicate repeats its error message.
+const DUPLICATE_LOG_PERIOD: Duration = Duration::from_secs(60);
 
 /// A disk is nearly full from the second, and until it falls below the first.
 const NEARLY_FULL_PERCENTS: (u64, u64) = (80, 85);
@@ -106,6 +110,7 @@ impl Known {
                     self.disks.insert(report.disk, wanted);
                 }
                 Err(status) if is_about_the_member(&status) => return Err(status),
+                Err(status) if IdentityConflict::of(&status).is_some() => return Err(status),
                 Err(status) => {
                     let path = report.path.display();
                     tracing::error!(disk = %report.disk, %path, %status,
@@ -157,6 +162,7 @@ pub async fn run(daemon: Arc<Daemon>, care: Arc<Mutex<Care>>) {
     let mut last = LastAnswer::default();
     let mut ordered = Ordered::default();
     loop {
+        wait_while_duplicate(&daemon, &care).await;
         let reports = daemon.reports_within(DISK_TIMEOUT).await;
         warn_nearly_full(&reports, &mut nearly_full);
         rebuilds.follow(&reports);
@@ -176,6 +182,14 @@ pub async fn run(daemon: Arc<Daemon>, care: Arc<Mutex<Care>>) {
             Err(status) if is_about_the_member(&status) => {
                 tracing::debug!(%status, "no metadata member answers");
             }
+            Err(status) if IdentityConflict::of(&status).is_some() => {
+                known.node = false;
+                tracing::warn!(why = status.message(), "cannot claim this node's identity");
+                if IdentityConflict::of(&status) == Some(IdentityConflict::Confirmed) {
+                    daemon.mark_duplicate(status.message());
+                    daemon.close_disks().await;
+                }
+            }
             Err(status) => {
                 tracing::error!(%status, node = daemon.config().node_name,
                     "the metadata cluster refuses this node; see its message");
@@ -189,6 +203,24 @@ pub async fn run(daemon: Arc<Daemon>, care: Arc<Mutex<Care>>) {
             () = tokio::time::sleep(interval) => {}
             () = daemon.changed() => {}
         }
+    }
+}
+
+/// Keeps a duplicate out of service until an operator has resolved the conflict.
+async fn wait_while_duplicate(daemon: &Arc<Daemon>, care: &Mutex<Care>) {
+    let mut logged: Option<Instant> = None;
+    while daemon.is_duplicate() {
+        if logged.is_none_or(|at| at.elapsed() >= DUPLICATE_LOG_PERIOD) {
+            logged = Some(Instant::now());
+            let advice = daemon.duplicate_advice();
+            tracing::error!("{advice}");
+            daemon.set_standing(Err(advice));
+        }
+        let nothing = CareOrders::default();
+        care.lock().await.follow(nothing, Instant::now()).await;
+        tokio::time::sleep(INTERVAL_DEFAULT).await;
+        // A disk may have been admitted just before the refusal.
+        daemon.close_disks().await;
     }
 }
 
@@ -247,6 +279,7 @@ async fn round(
     ordered: &mut Ordered,
 ) -> Result<Option<Duration>, Status> {
     if !known.node {
+        claim_identity(daemon).await?;
         register_node(daemon).await?;
         *known = Known {
             node: true,
@@ -259,6 +292,8 @@ async fn round(
         })
         .await?;
     let request = HeartbeatRequest {
+        instance: Some(daemon.instance()),
+        claim_only: false,
         answer: Some(last.number),
         speaks_level: level::spoken(),
         release: level::RELEASE.to_owned(),
@@ -345,6 +380,29 @@ fn trust(tickets: &TicketTrust) -> Trust {
     }
 }
 
+/// Asks the leader whether this daemon may act for its node.
+async fn claim_identity(daemon: &Daemon) -> Result<(), Status> {
+    let request = HeartbeatRequest {
+        node_id: daemon.node().to_vec(),
+        speaks_level: level::spoken(),
+        release: level::RELEASE.to_owned(),
+        instance: Some(daemon.instance()),
+        claim_only: true,
+        ..HeartbeatRequest::default()
+    };
+    let claimed = daemon.metadata().call(|mut client| {
+        let request = request.clone();
+        async move { client.heartbeat(request).await }
+    });
+    match claimed.await {
+        Err(status) if IdentityConflict::of(&status).is_some() || is_about_the_member(&status) => {
+            Err(status)
+        }
+        // The registration explains any other refusal. A new node is not known yet, for example.
+        _ => Ok(()),
+    }
+}
+
 async fn register_node(daemon: &Daemon) -> Result<(), Status> {
     let config = daemon.config();
     let request = RegisterNodeRequest {
@@ -407,6 +465,7 @@ fn disk_status(report: &DiskReport) -> DiskStatus {
         bad_blocks_found: report.status.counters.bad_blocks,
         rebuilds: report.status.pulls.iter().map(rebuild_pace).collect(),
         replicas_max: report.status.store.replicas_max,
+        hung: report.status.hung,
     }
 }
 
