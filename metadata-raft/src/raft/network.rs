@@ -3,11 +3,15 @@
 //! Invariants: every message names the cluster and the member that it is meant for, so that a reused
 //! address cannot mix clusters; snapshots travel on a connection of their own; a connection on which nothing
 //! comes back is given up, and the next one goes to where the member's name leads then.
+//!
+//! A member may have moved. Where `--bootstrap` gives another address than the membership records,
+//! a message that fails at one of the two sends the next message to the other.
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use ashlar_platform::grpc;
@@ -82,12 +86,46 @@ pub fn channel(address: &str, tls: Option<&Arc<Tls>>) -> Result<Channel, tonic::
 pub struct NetworkFactory {
     shared: Shared,
     tls: Option<Arc<Tls>>,
+    configured: BTreeMap<MemberId, String>,
+    failed: FailedAddresses,
+}
+
+/// For each member, the address at which a message failed last. All connections to a member share
+/// it, because openraft makes a new one for each vote.
+#[derive(Clone, Default)]
+struct FailedAddresses(Arc<Mutex<BTreeMap<MemberId, String>>>);
+
+impl FailedAddresses {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<MemberId, String>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl NetworkFactory {
     /// Names the cluster of the state in its messages.
     pub fn new(shared: Shared, tls: Option<Arc<Tls>>) -> Self {
-        Self { shared, tls }
+        Self {
+            shared,
+            tls,
+            configured: BTreeMap::new(),
+            failed: FailedAddresses::default(),
+        }
+    }
+
+    /// Also tries these addresses for members that do not respond at their recorded ones.
+    pub fn with_configured_addresses(self, configured: BTreeMap<MemberId, String>) -> Self {
+        Self { configured, ..self }
+    }
+
+    fn route(&self, target: MemberId, address: &str) -> Option<Route> {
+        let channel = channel(address, self.tls.as_ref()).inspect_err(|error| {
+            tracing::error!(member = target, address, %error, "member has no usable address");
+        });
+        let client = Client::new(channel.ok()?)
+            .max_decoding_message_size(VALUE_BYTES_MAX)
+            .max_encoding_message_size(VALUE_BYTES_MAX);
+        let address = address.to_owned();
+        Some(Route { address, client })
     }
 }
 
@@ -95,17 +133,12 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     type Network = Peer;
 
     async fn new_client(&mut self, target: MemberId, node: &BasicNode) -> Peer {
-        let client = channel(&node.addr, self.tls.as_ref()).map(|channel| {
-            Client::new(channel)
-                .max_decoding_message_size(VALUE_BYTES_MAX)
-                .max_encoding_message_size(VALUE_BYTES_MAX)
-        });
-        if let Err(error) = &client {
-            tracing::error!(member = target, address = node.addr, %error, "member has no usable address");
-        }
+        let configured = self.configured.get(&target).filter(|a| **a != node.addr);
+        let addresses = std::iter::once(&node.addr).chain(configured);
         Peer {
             target,
-            client: client.ok(),
+            routes: addresses.filter_map(|a| self.route(target, a)).collect(),
+            failed: self.failed.clone(),
             shared: self.shared.clone(),
         }
     }
@@ -114,8 +147,15 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
 /// A connection to one member.
 pub struct Peer {
     target: MemberId,
-    client: Option<Client>,
+    /// The recorded address, then the configured one if that differs.
+    routes: Vec<Route>,
+    failed: FailedAddresses,
     shared: Shared,
+}
+
+struct Route {
+    address: String,
+    client: Client,
 }
 
 fn unreachable(error: impl ToString) -> RPCError<TypeConfig> {
@@ -133,11 +173,52 @@ fn failed(status: &tonic::Status) -> RPCError<TypeConfig> {
     }
 }
 
+/// A message in flight. It has failed if it is dropped before its reply: openraft's own deadline
+/// may end a call to an address that drops packets.
+struct Attempt<'a> {
+    peer: &'a Peer,
+    route: &'a Route,
+    succeeded: bool,
+}
+
+impl Drop for Attempt<'_> {
+    fn drop(&mut self) {
+        if !self.succeeded {
+            let address = self.route.address.clone();
+            self.peer.failed.lock().insert(self.peer.target, address);
+        }
+    }
+}
+
 impl Peer {
-    fn client(&self) -> Result<Client, RPCError<TypeConfig>> {
-        self.client
-            .clone()
-            .ok_or_else(|| unreachable("no usable address"))
+    /// The route for the next message: the first that did not fail last.
+    fn route(&self) -> Result<&Route, RPCError<TypeConfig>> {
+        let failed = self.failed.lock();
+        let mut routes = self.routes.iter();
+        let route = routes.find(|route| failed.get(&self.target) != Some(&route.address));
+        let route = route.or(self.routes.first());
+        route.ok_or_else(|| unreachable("no usable address"))
+    }
+
+    /// One call with a deadline.
+    async fn call<T, F>(
+        &self,
+        patience: Duration,
+        send: impl FnOnce(Client) -> F,
+    ) -> Result<T, RPCError<TypeConfig>>
+    where
+        T: DeserializeOwned,
+        F: Future<Output = Result<tonic::Response<pb::Envelope>, tonic::Status>>,
+    {
+        let route = self.route()?;
+        let mut attempt = Attempt {
+            peer: self,
+            route,
+            succeeded: false,
+        };
+        let reply = within(patience, send(route.client.clone())).await;
+        attempt.succeeded = reply.is_ok();
+        reply
     }
 
     fn envelope<T: Serialize>(&self, message: T) -> Result<pb::Envelope, RPCError<TypeConfig>> {
@@ -190,8 +271,8 @@ impl Peer {
             Ok::<_, std::io::Error>(())
         });
         let stream = tokio_stream::wrappers::ReceiverStream::new(receiver);
-        let reply = self
-            .client()?
+        let mut client = self.route()?.client.clone();
+        let reply = client
             .install_snapshot(stream)
             .await
             .map_err(|s| failed(&s))?;
@@ -224,7 +305,7 @@ async fn while_moving<T>(
     }
 }
 
-/// One call with a deadline.
+/// The decoded reply of a call, if it comes in time.
 async fn within<T>(
     patience: Duration,
     call: impl Future<Output = Result<tonic::Response<pb::Envelope>, tonic::Status>>,
@@ -249,7 +330,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let envelope = self.envelope(rpc)?;
         let patience = patience(&option, envelope.payload.len() as u64);
-        within(patience, self.client()?.append_entries(envelope)).await
+        let send = |mut c: Client| async move { c.append_entries(envelope).await };
+        self.call(patience, send).await
     }
 
     async fn vote(
@@ -258,7 +340,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let envelope = self.envelope(Ballot::Vote(rpc))?;
-        within(option.hard_ttl(), self.client()?.vote(envelope)).await
+        let send = |mut c: Client| async move { c.vote(envelope).await };
+        self.call(option.hard_ttl(), send).await
     }
 
     async fn pre_vote(
@@ -267,7 +350,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let envelope = self.envelope(Ballot::PreVote(rpc))?;
-        within(option.hard_ttl(), self.client()?.vote(envelope)).await
+        let send = |mut c: Client| async move { c.vote(envelope).await };
+        self.call(option.hard_ttl(), send).await
     }
 
     async fn full_snapshot(
@@ -299,7 +383,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let envelope = self.envelope(request)?;
-        within(option.hard_ttl(), self.client()?.transfer_leader(envelope)).await
+        let send = |mut c: Client| async move { c.transfer_leader(envelope).await };
+        self.call(option.hard_ttl(), send).await
     }
 }
 

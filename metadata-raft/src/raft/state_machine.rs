@@ -16,7 +16,7 @@ use futures::{Stream, TryStreamExt};
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
-use tokio::sync::broadcast;
+use tokio::sync::{broadcast, watch};
 
 use super::snapshot_file::{self, SnapshotDirectory, SnapshotHandle};
 use super::types::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
@@ -48,6 +48,7 @@ pub struct Shared {
     applied: Arc<RwLock<Applied>>,
     changes: broadcast::Sender<Changes>,
     ahead: broadcast::Sender<Ahead>,
+    progress: watch::Sender<()>,
 }
 
 /// Access to the applied state.
@@ -77,6 +78,11 @@ impl Shared {
         self.changes.subscribe()
     }
 
+    /// A receiver that is marked as changed after every applied entry and installed snapshot.
+    pub fn watch_applied(&self) -> watch::Receiver<()> {
+        self.progress.subscribe()
+    }
+
     /// A command is on its way into the log. If it reserves snapshots, their holders hear of it before it is durable, and have that time to
     /// do what a snapshot needs of them (S2).
     pub fn announce(&self, operation: &Operation) {
@@ -101,6 +107,7 @@ impl Shared {
     }
 
     fn publish(&self, changes: Option<Vec<Change>>) {
+        self.progress.send_replace(());
         match changes {
             Some(changes) if changes.is_empty() => {}
             // No subscriber is no error.
@@ -146,6 +153,7 @@ impl StateMachine {
             applied: Arc::new(RwLock::new(applied)),
             changes: broadcast::channel(CHANGES_QUEUE).0,
             ahead: broadcast::channel(AHEAD_QUEUE).0,
+            progress: watch::Sender::new(()),
         };
         Ok(Self {
             shared,

@@ -64,7 +64,7 @@ pub(super) async fn admit(
 async fn why_not(member: &Member, options: &Options, log: &LogStore) -> io::Result<Option<String>> {
     if log.is_admitted()? {
         let patience = options.tuning.compare_for;
-        let compared = tokio::time::timeout(patience, had_more(member));
+        let compared = tokio::time::timeout(patience, had_more(member, options));
         // An answer may come before even a timer of no length.
         if patience.is_zero() || !compared.await.unwrap_or(false) {
             return Ok(None);
@@ -153,7 +153,7 @@ impl Found {
 }
 
 /// Whether a leader says that this member had more than it has.
-async fn had_more(member: &Member) -> bool {
+async fn had_more(member: &Member, options: &Options) -> bool {
     let (id, cluster) = (member.id, member.shared.state().cluster());
     let read = member.raft.with_raft_state(move |state| {
         let vote = state.vote_ref().leader_id;
@@ -169,9 +169,15 @@ async fn had_more(member: &Member) -> bool {
         (found, others)
     });
     // If it has ended, that is told elsewhere.
-    let Ok((found, others)) = read.await else {
+    let Ok((found, mut others)) = read.await else {
         return false;
     };
+    // The others may have moved since this copy of the data was made.
+    for (other, address) in &options.bootstrap {
+        if *other != id && !others.contains(address) {
+            others.push(address.clone());
+        }
+    }
     let asked = others.iter().map(|address| look(member, address));
     let mut answers: FuturesUnordered<_> = asked.collect();
     while let Some(answer) = answers.next().await {

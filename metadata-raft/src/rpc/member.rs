@@ -119,8 +119,6 @@ pub struct Member {
     pub(super) moves: Notify,
     /// What that loop found last. No other lock is taken or held with it.
     pub(super) repairs: Mutex<pb::Repairs>,
-    /// Schedules changed.
-    pub(super) schedules: Notify,
     /// Snapshots that calls of this member take.
     pub(super) takings: Takings,
     /// Volumes that daemons care for.
@@ -181,7 +179,6 @@ impl Member {
             repair: Notify::new(),
             moves: Notify::new(),
             repairs: Mutex::default(),
-            schedules: Notify::new(),
             takings: Takings::default(),
             care: CareBoard::default(),
             scrubs: ScrubBoard::default(),

@@ -4,13 +4,14 @@
 //! - A mutation is one Raft command; a read is confirmed by the leader (ReadIndex; `read_barrier` shares confirmations). Followers forward the
 //!   request as it came, once; a forwarded request is never forwarded again.
 //! - Heartbeats and statistics live in the leader's memory only (`liveness`).
+//! - The leader's loops are level-triggered, and none pauses without a bound (`reconciler`).
 //! - Who asks may act for itself only (`authority`), and what it changes is in the audit log.
 //! - Nothing holds the lock of the state across an await.
 
 mod about;
 mod activity;
+mod address_loop;
 mod admission;
-mod alerts;
 #[cfg(feature = "fuzzing")]
 pub mod alone;
 mod authority;
@@ -23,6 +24,7 @@ mod cluster;
 mod convert;
 mod dashboard;
 mod garbage;
+mod health;
 mod identity;
 mod layers;
 mod level_loop;
@@ -39,6 +41,7 @@ mod promotion;
 mod publications;
 mod read_barrier;
 mod recent;
+mod reconciler;
 mod recovery;
 mod repair_loop;
 mod running;

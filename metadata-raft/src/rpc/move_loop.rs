@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 use ashlar_proto::ids::{DiskId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
 
-use super::member::{Member, leads};
+use super::member::Member;
+use super::reconciler::Reconciler;
 use crate::model::{Command, RequestKey};
 use crate::planner::balance::Balancing;
 use crate::planner::moves::{self, Caps, MovePlan, Reason};
@@ -31,13 +32,13 @@ const HEARD_ALL_AFTER: Duration = Duration::from_secs(15);
 /// Runs for the life of the member; a disk is lost after `replace_after` without its node, and a volume that wants to be near its user
 /// follows after `local_after`.
 pub async fn run(member: Arc<Member>, replace_after: Duration, local_after: Duration) {
-    let mut role = member.role.clone();
+    let mut reconciler = Reconciler::periodic(&member);
     let period = (replace_after / 4).clamp(Duration::from_millis(250), PERIOD_MAX);
     let mut round = Round {
         local_after,
         ..Round::default()
     };
-    while leads(&mut role).await {
+    while reconciler.next_round().await {
         let led_for = member.liveness().led_for(Instant::now());
         let away = (led_for >= replace_after).then_some(replace_after);
         let busy = round.run(&member, away, led_for >= HEARD_ALL_AFTER).await;
@@ -46,11 +47,7 @@ pub async fn run(member: Arc<Member>, replace_after: Duration, local_after: Dura
         } else {
             period
         };
-        tokio::select! {
-            () = tokio::time::sleep(pause) => {}
-            () = member.moves.notified() => {}
-            _ = role.changed() => {}
-        }
+        reconciler.pause(pause, Some(&member.moves)).await;
     }
 }
 
@@ -130,7 +127,6 @@ impl Round {
                 Err(_) => return false,
             }
         }
-        member.repair.notify_one();
         busy
     }
 }

@@ -1,6 +1,6 @@
 //! The leader's loop that starts rebuilds of returning replicas.
 //!
-//! Invariants: it runs only while this member leads, sleeps while nothing is repairable, and remembers
+//! Invariants: it runs only while this member leads, slows down while nothing is repairable, and remembers
 //! nothing that a crash could harm: back-offs only pace it.
 
 use std::collections::BTreeMap;
@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use ashlar_proto::ids::{DiskId, VolumeId};
 
-use super::member::{Member, leads};
+use super::member::Member;
+use super::reconciler::{RESYNC_PERIOD, Reconciler};
 use super::views::health;
 use crate::dashboard::view::Health;
 use crate::model::{Command, RequestKey};
@@ -46,16 +47,13 @@ impl Attempt {
 
 /// Runs for the life of the member.
 pub async fn run(member: Arc<Member>) {
-    let mut role = member.role.clone();
+    let mut reconciler = Reconciler::following_state(&member);
     let mut attempts = BTreeMap::<(VolumeId, DiskId), Attempt>::new();
-    while leads(&mut role).await {
+    while reconciler.next_round().await {
         round(&member, &mut attempts).await;
         let idle = !member.shared.state().has_repairable();
-        tokio::select! {
-            () = member.repair.notified() => {}
-            () = tokio::time::sleep(PERIOD), if !idle => {}
-            _ = role.changed() => {}
-        }
+        let period = if idle { RESYNC_PERIOD } else { PERIOD };
+        reconciler.pause(period, Some(&member.repair)).await;
     }
 }
 

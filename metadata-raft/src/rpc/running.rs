@@ -67,7 +67,8 @@ pub struct Options {
     pub advertise: Option<String>,
     /// Directory of its log and snapshots.
     pub data: PathBuf,
-    /// The initial members, this one among them; ignored once the cluster exists.
+    /// The initial members, this one among them. Once the cluster exists: where to look for a member
+    /// that does not respond at its recorded address.
     pub bootstrap: BTreeMap<MemberId, String>,
     /// Members of a cluster to join; ignored once joined.
     pub join: Vec<String>,
@@ -182,7 +183,8 @@ impl Running {
         let address = listener.local_addr().map_err(io_error("listener"))?;
         let config =
             raft_config(options.tuning).map_err(|e| StartError::Configuration(e.to_string()))?;
-        let network = NetworkFactory::new(shared.clone(), options.tls.clone());
+        let network = NetworkFactory::new(shared.clone(), options.tls.clone())
+            .with_configured_addresses(options.bootstrap.clone());
         let raft = Raft::new(options.id, config, network, store.clone(), machine)
             .await
             .map_err(|e| StartError::Raft(e.to_string()))?;
@@ -217,6 +219,7 @@ impl Running {
             Box::pin(timers::run(options.id, raft, contact.clone())),
             Box::pin(follow_role(member.clone(), role.clone(), contact)),
             Box::pin(super::members::complete_changes(member.clone())),
+            Box::pin(super::address_loop::run(member.clone(), options.bootstrap.clone())),
             Box::pin(super::repair_loop::run(member.clone())),
             Box::pin(super::move_loop::run(
                 member.clone(),

@@ -20,7 +20,8 @@ use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::metadata as pb;
 use tonic::Code;
 
-use super::member::{Fault, Member, leads};
+use super::member::{Fault, Member};
+use super::reconciler::{RESYNC_PERIOD, Reconciler};
 use super::scheduled_backup::{back_up, turn};
 use super::schedules::{Times, ended_before, leave_out};
 use super::volumes::unix_ms;
@@ -60,18 +61,15 @@ enum Due {
 
 /// Runs for the life of the member.
 pub async fn run(member: Arc<Member>) {
-    let mut role = member.role.clone();
+    let mut reconciler = Reconciler::following_state(&member);
     let mut running: BTreeMap<ScheduleId, tokio::task::JoinHandle<()>> = BTreeMap::new();
-    while leads(&mut role).await {
+    while reconciler.next_round().await {
         running.retain(|_, task| !task.is_finished());
         round(&member, &mut running).await;
         let some = !member.shared.state().schedules().is_empty();
-        tokio::select! {
-            () = member.schedules.notified() => {}
-            () = tokio::time::sleep(PERIOD), if some => {}
-            _ = role.changed() => {}
-        }
-        if role.borrow().leading_term.is_none() {
+        let period = if some { PERIOD } else { RESYNC_PERIOD };
+        reconciler.pause(period, None).await;
+        if member.role.borrow().leading_term.is_none() {
             stop(&mut running);
         }
     }

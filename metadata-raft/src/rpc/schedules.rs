@@ -74,7 +74,6 @@ impl Member {
             operation: Operation::CreateSchedule(schedule),
         };
         self.propose(command).await?;
-        self.schedules.notify_one();
         self.one_schedule(&request.name)
     }
 
@@ -103,7 +102,6 @@ impl Member {
             operation: Operation::UpdateSchedule(update(&request)?),
         };
         self.propose(command).await?;
-        self.schedules.notify_one();
         self.one_schedule(&request.name)
     }
 
@@ -120,7 +118,6 @@ impl Member {
             },
         };
         self.propose(command).await?;
-        self.schedules.notify_one();
         self.one_schedule(&request.name)
     }
 

@@ -1,14 +1,15 @@
 //! The leader's loop that gives up pending snapshots that nobody takes, forgets deleted ones of which nothing is left, deletes
 //! those that were taken for a clone that was not made, and cuts clones off that inherit nothing any more.
 //!
-//! Invariants: it runs only while this member leads, sleeps while nothing is pending or deleting, and remembers nothing.
+//! Invariants: it runs only while this member leads, slows down while nothing is pending or deleting, and remembers nothing.
 //! Cancelling what was committed meanwhile has no effect.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::layers::{self, Left};
-use super::member::{Member, leads};
+use super::member::Member;
+use super::reconciler::{RESYNC_PERIOD, Reconciler};
 use crate::model::{Command, Operation, RequestKey, validate};
 
 /// Between two looks while something is pending or deleting.
@@ -16,24 +17,17 @@ const PERIOD: Duration = Duration::from_millis(500);
 
 /// Runs for the life of the member.
 pub async fn run(member: Arc<Member>) {
-    let mut role = member.role.clone();
-    while leads(&mut role).await {
+    let mut reconciler = Reconciler::following_state(&member);
+    while reconciler.next_round().await {
         let looked = round(&member).await;
         let busy = !looked || member.shared.state().snapshots().is_busy();
-        tokio::select! {
-            () = member.takings.attention.notified() => {}
-            () = tokio::time::sleep(PERIOD), if busy => {}
-            _ = role.changed() => {}
-        }
+        let period = if busy { PERIOD } else { RESYNC_PERIOD };
+        reconciler.pause(period, Some(&member.takings.attention)).await;
     }
 }
 
-/// Whether it could look.
+/// Returns whether every command that it proposed was committed.
 async fn round(member: &Member) -> bool {
-    // A new leader may not have applied yet what an earlier one has committed.
-    if !member.shared.state().snapshots().is_busy() && member.linearize().await.is_err() {
-        return false;
-    }
     let (abandoned, done, left_over, cuts) = member.with_view(|state, view| {
         let snapshots = state.snapshots();
         let pending = snapshots.pending();

@@ -16,7 +16,8 @@ use tokio::sync::Notify;
 use tonic::Status;
 
 use super::convert;
-use super::member::{Fault, Member, leads};
+use super::member::{Fault, Member};
+use super::reconciler::Reconciler;
 use super::volumes::{unix_ms, volume_id};
 use crate::model::{AHEAD_MS, Command, Operation, RequestKey, Seed, State, TicketPolicy, Volume};
 
@@ -409,8 +410,8 @@ fn is_old(since_unix_ms: u64, now_unix_ms: u64, rotation: Duration) -> bool {
 
 /// Rotates keys for the life of the member, while it leads.
 pub async fn run(member: Arc<Member>) {
-    let mut role = member.role.clone();
-    while leads(&mut role).await {
+    let mut reconciler = Reconciler::periodic(&member);
+    while reconciler.next_round().await {
         let under_way = match member.rotate().await {
             Ok(under_way) => under_way,
             Err(Fault::NotLeader) => false,
@@ -420,11 +421,7 @@ pub async fn run(member: Arc<Member>) {
             }
         };
         let period = if under_way { PERIODS.0 } else { PERIODS.1 };
-        tokio::select! {
-            () = tokio::time::sleep(period) => {}
-            () = member.desk.added.notified() => {}
-            _ = role.changed() => {}
-        }
+        reconciler.pause(period, Some(&member.desk.added)).await;
     }
 }
 
