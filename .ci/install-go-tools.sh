@@ -1,6 +1,7 @@
 #!/bin/sh
 # Installs the Go programs that the tests use, each at a pinned version, into one directory.
 # Usage: .ci/install-go-tools.sh [NAME...]      installs (all, or those named); quick when they are there
+#        .ci/install-go-tools.sh control-plane  only etcd and the Kubernetes control plane (.ci/install-control-plane.sh)
 #        .ci/install-go-tools.sh kubernetes     a Kubernetes with its CSI sidecars, which "all" leaves out: a quarter of an hour of processor time
 #        .ci/install-go-tools.sh vault          HashiCorp Vault, which "all" leaves out, too: some minutes, and 2 GB of modules
 #        .ci/install-go-tools.sh --directory    prints the directory
@@ -31,12 +32,6 @@ csi-sanity     github.com/kubernetes-csi/csi-test/v5/cmd/csi-sanity  v5.6.0
 own='
 csi-client     tests/go/csi-client
 '
-if ! command -v go >/dev/null; then
-    echo "SKIPPED the Go tools: there is no go command; install Go 1.26 or newer" >&2
-    [ "${CI:-}" != true ]
-    exit
-fi
-
 wanted=" ${*:-all} "
 is_wanted() {
     [ -n "$1" ] || return 1
@@ -45,6 +40,17 @@ is_wanted() {
     *) return 1 ;;
     esac
 }
+
+# Prebuilt, so it needs no go command.
+if is_wanted control-plane; then
+    .ci/install-control-plane.sh "$directory"
+fi
+
+if ! command -v go >/dev/null; then
+    echo "SKIPPED the Go tools: there is no go command; install Go 1.26 or newer" >&2
+    [ "${CI:-}" != true ]
+    exit
+fi
 
 # Without debug information, which takes time to link and is read by nobody here.
 GOFLAGS="-buildvcs=false -ldflags=-s"
