@@ -71,6 +71,8 @@ failCgroupV1: false
 failSwapOn: false
 evictionHard: { nodefs.available: 1%, imagefs.available: 1%, memory.available: 10Mi }
 imageGCHighThresholdPercent: 100
+# Exit rather than change a sysctl of the host.
+protectKernelDefaults: true
 END
 pivot_root . old
 umount -l /old
@@ -80,6 +82,14 @@ mount --make-rshared /
 
 cd /
 hostname "$name"
+# kubelet requires these values, and no namespace isolates them. It reads them from files that
+# cover the host's sysctls in this mount namespace only.
+for setting in vm/overcommit_memory=1 vm/panic_on_oom=0 kernel/panic=10 kernel/panic_on_oops=1 \
+    kernel/keys/root_maxkeys=1000000 kernel/keys/root_maxbytes=25000000; do
+    file=$(mktemp -p /run)
+    echo "${setting#*=}" >"$file"
+    mount --bind "$file" "/proc/sys/${setting%=*}"
+done
 echo 1 >/proc/sys/net/ipv4/ip_forward
 echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables
 PATH=$tools/bin:$tools/debian/usr/bin:$tools/debian/usr/sbin:/usr/sbin:/usr/bin
