@@ -18,7 +18,7 @@ skip() {
 if [ "$(cat "$prefix/.stamp" 2>/dev/null)" = "$kubernetes $etcd" ]; then
     exit
 fi
-command -v micromamba >/dev/null || skip "micromamba is not installed"
+command -v micromamba >/dev/null || skip "install micromamba, the conda package manager"
 
 echo "installing $kubernetes $etcd"
 rm -rf "$prefix"

@@ -41,9 +41,12 @@ is_wanted() {
     esac
 }
 
+failures=$directory/.failed
+: >"$failures"
+
 # Prebuilt, so it needs no go command.
 if is_wanted control-plane; then
-    .ci/install-control-plane.sh "$directory"
+    .ci/install-control-plane.sh "$directory" || echo control-plane >>"$failures"
 fi
 
 if ! command -v go >/dev/null; then
@@ -60,8 +63,6 @@ export GOFLAGS GOGC
 # What every `make test` builds runs for seconds, and is not optimised.
 quick="-gcflags=all=-N -l -dwarf=false"
 
-failures=$directory/.failed
-: >"$failures"
 failed() {
     echo "SKIPPED $1: $2 could not be had; what needs it is not tested" >&2
     echo "$1" >>"$failures"
