@@ -1,4 +1,4 @@
-//! Requests to other services that get a token of ours: the Kubernetes API, and Vault.
+//! Requests to other services that get a token of ours: Vault.
 //!
 //! Invariants: a request is for one address only (no proxy, and no redirect, which would take the token elsewhere); over TLS only the authorities
 //! that are named are believed; an answer is bounded in size and time.

@@ -8,9 +8,10 @@ use anyhow::{Context as _, anyhow, bail};
 use ashlar_platform::grpc::Security;
 use ashlar_platform::telemetry::Telemetry;
 use clap::{Parser, ValueEnum};
+use csi_driver::kubernetes::Account;
 use csi_driver::node::NodeOptions;
 use csi_driver::server::{NodeConfig, Options, serve};
-use csi_driver::shares::{Account, ShareOptions};
+use csi_driver::shares::ShareOptions;
 use csi_driver::{identity, listener, rotate_key, share_server};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -48,7 +49,7 @@ struct Arguments {
     #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
     topology_label: Vec<(String, String)>,
     #[command(flatten)]
-    shares: SharesArguments,
+    kubernetes: KubernetesArguments,
     /// Serve /metrics, /healthz and /readyz on this address.
     #[arg(long, value_name = "IP:PORT")]
     metrics: Option<SocketAddr>,
@@ -59,21 +60,28 @@ struct Arguments {
     telemetry: Telemetry,
 }
 
-// File systems that several nodes mount (ReadWriteMany). No doc comment: clap would make it the description of the program.
+// The controllers that use the Kubernetes API. No doc comment: clap would make it the description of the program.
 #[derive(clap::Args, Debug)]
-struct SharesArguments {
-    /// Serve file systems on several nodes by pods that are made through this Kubernetes API (modes controller and all), as
-    /// https://kubernetes.default.svc.
+struct KubernetesArguments {
+    /// Use this Kubernetes API server, such as https://kubernetes.default.svc, to run the servers
+    /// of RWX file systems and for --pod-failover (modes controller and all).
     #[arg(long, value_name = "URL")]
     kubernetes: Option<String>,
-    /// Who asks it: a directory with token, namespace and ca.crt.
+    /// The service account: a directory with token, namespace and ca.crt.
     #[arg(
         long,
         value_name = "DIR",
         default_value = "/var/run/secrets/kubernetes.io/serviceaccount"
     )]
     kubernetes_account: PathBuf,
-    /// The pod of such a server, in JSON; what differs from volume to volume is added.
+    /// Fence the volumes and delete the managed pods of a node that both Kubernetes and Ashlar
+    /// have lost, so that the pods start elsewhere.
+    #[arg(long, requires = "kubernetes")]
+    pod_failover: bool,
+    /// Do not serve RWX file systems, although --kubernetes is given.
+    #[arg(long, requires = "kubernetes")]
+    no_shares: bool,
+    /// The pod of an RWX file system's server, in JSON; what differs from volume to volume is added.
     #[arg(
         long,
         value_name = "PATH",
@@ -89,15 +97,23 @@ struct SharesArguments {
     share_clients: String,
 }
 
-impl SharesArguments {
-    fn options(self) -> Option<ShareOptions> {
+impl KubernetesArguments {
+    fn account(&self) -> Option<Account> {
+        Some(Account {
+            url: self.kubernetes.clone()?,
+            directory: self.kubernetes_account.clone(),
+        })
+    }
+
+    fn pod_failover(&self) -> Option<Account> {
+        self.account().filter(|_| self.pod_failover)
+    }
+
+    fn shares(&self) -> Option<ShareOptions> {
         Some(ShareOptions {
-            account: Account {
-                url: self.kubernetes?,
-                directory: self.kubernetes_account,
-            },
-            pod: self.share_pod,
-            client_pods: self.share_clients,
+            account: self.account().filter(|_| !self.no_shares)?,
+            pod: self.share_pod.clone(),
+            client_pods: self.share_clients.clone(),
         })
     }
 }
@@ -147,7 +163,8 @@ fn options(arguments: Arguments) -> anyhow::Result<Options> {
         tls: arguments.security.open()?,
         driver_name: arguments.driver_name,
         controller: arguments.mode != Mode::Node,
-        shares: arguments.shares.options(),
+        shares: arguments.kubernetes.shares(),
+        pod_failover: arguments.kubernetes.pod_failover(),
         node,
         metrics: arguments.metrics,
     })

@@ -13,8 +13,10 @@ use tonic::transport::Server;
 use crate::attach::Attacher;
 use crate::controller::ControllerService;
 use crate::drain::Cut;
+use crate::failover::Failover;
 use crate::group_controller::GroupControllerService;
 use crate::identity::IdentityService;
+use crate::kubernetes::{Account, AccountError};
 use crate::listener::{ListenError, connections, listen};
 use crate::metadata::{BadAddress, Metadata};
 use crate::metrics::{self, CountLayer};
@@ -24,7 +26,7 @@ use crate::rpc::group_controller_server::GroupControllerServer;
 use crate::rpc::identity_server::IdentityServer;
 use crate::rpc::node_server::NodeServer;
 use crate::rpc::snapshot_metadata_server::SnapshotMetadataServer;
-use crate::shares::{AccountError, ShareOptions, Shares};
+use crate::shares::{ShareOptions, Shares};
 use crate::snapshot_metadata::SnapshotMetadataService;
 
 /// Largest request that is read: capabilities and maps are bounded, so this is plenty.
@@ -56,6 +58,8 @@ pub struct Options {
     pub controller: bool,
     /// How the controller serves shared file systems; `None`: it does not.
     pub shares: Option<ShareOptions>,
+    /// The account with which the controller fails pods over; `None`: it does not.
+    pub pod_failover: Option<Account>,
     /// The Node service, if it is served.
     pub node: Option<NodeConfig>,
     /// Where to serve metrics and health over HTTP.
@@ -119,6 +123,12 @@ pub async fn serve(
             Some(Shares::open(settings, metadata.clone(), tls, name).await?)
         }
     };
+    let failover = match options.pod_failover.filter(|_| options.controller) {
+        None => None,
+        Some(account) => {
+            Some(Failover::open(&account, metadata.clone(), options.driver_name.clone()).await?)
+        }
+    };
     let controller = options
         .controller
         .then(|| ControllerService::new(metadata.clone(), shares.clone()));
@@ -140,6 +150,9 @@ pub async fn serve(
     let listener = listen(&options.socket).await?;
     if let Some(shares) = shares {
         tokio::spawn(shares.keep());
+    }
+    if let Some(failover) = failover {
+        tokio::spawn(failover.run());
     }
     if let Some(node) = node.clone() {
         tokio::spawn(register(node.clone()));

@@ -1,5 +1,5 @@
-//! Shared file systems as the CSI controller makes them: real controllers, a real metadata cluster and real volume clients, against the small
-//! API server of `ashlar_tests::e2e::Kubernetes`.
+//! The RWX controller: real controllers, a real metadata cluster and real volume clients, against a
+//! real kube-apiserver under the chart's RBAC rules.
 //!
 //! The test is the kubelets of three nodes. A "server" is what of one runs without a kernel's NFS server: a real `nbd-client` that holds the
 //! volume for its node, and the answers of `ashlar.share.v1`.
@@ -7,16 +7,17 @@
 
 mod answers;
 mod many;
+mod network;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use ashlar_tests::e2e::csi::{Driver, create, mount};
-use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, Kubernetes, NbdClient, wait_until};
+use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, Kubernetes, NbdClient, have, wait_until};
 use csi_driver::rpc::controller_client::ControllerClient;
 use csi_driver::rpc::volume_capability::access_mode::Mode;
 use csi_driver::rpc::{self, CreateVolumeRequest};
@@ -26,6 +27,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use self::answers::{Answers, Asked, Life};
+use self::network::{PodNetwork, pod_address};
 
 const GIB: i64 = 1 << 30;
 /// Of a share that grows: it still fits on a disk.
@@ -38,15 +40,6 @@ const API_SLOW_MS: u64 = 700;
 
 /// After these the attacher asks again.
 const PASSING: [Code; 3] = [Code::Aborted, Code::Unavailable, Code::DeadlineExceeded];
-
-/// Pods so far.
-static PODS: AtomicU16 = AtomicU16::new(1);
-
-/// Where another pod's server listens: no two have the same address, in whatever tests.
-fn pod_address() -> SocketAddr {
-    let [high, low] = PODS.fetch_add(1, Ordering::SeqCst).to_be_bytes();
-    SocketAddr::from(([127, 7, high, low], 2050))
-}
 
 /// A server's processes on their node.
 struct Process {
@@ -176,21 +169,42 @@ fn begin(
 /// As the kubelet of a pod does when its processes run.
 fn report_running(api: &Kubernetes, pod: &str, address: SocketAddr) {
     let status = json!({ "phase": "Running", "startTime": "2026-12-19T18:00:00Z", "podIPs": [{ "ip": address.ip() }] });
-    api.report(pod, &json!({ "status": status }));
+    api.patch(
+        "pods",
+        &format!("{pod}/status"),
+        &json!({ "status": status }),
+    );
+}
+
+/// Enters the pods' network; `None` if the test is skipped.
+fn prepare() -> Option<PodNetwork> {
+    (Kubernetes::is_installed() && have(&["ip"])).then(PodNetwork::enter)
 }
 
 /// A cluster whose three nodes Kubernetes knows, too, and the template of a server's pod.
 fn ground() -> (Cluster, Kubernetes) {
     let cluster = Cluster::up(ClusterSpec::default());
     cluster.ok(&["pool", "create", "default"]);
-    let api = Kubernetes::start(&cluster.scratch("account"));
+    let api = Kubernetes::start(
+        &cluster.scratch("kubernetes"),
+        "csi.shares.enabled=true,csi.podFailover.enabled=false",
+    );
     for node in ["node-1", "node-2", "node-3"] {
         let ready = json!({ "conditions": [{ "type": "Ready", "status": "True" }] });
         let object = json!({ "metadata": { "name": node }, "spec": {}, "status": ready });
-        api.put("nodes", object);
+        api.create("nodes", &object);
         let labels = json!({ "app.kubernetes.io/component": "nbd-client" });
         let name = format!("nbd-client-{node}");
-        api.put("pods", json!({ "metadata": { "name": name, "labels": labels }, "spec": { "nodeName": node }, "status": ready }));
+        let spec = json!({ "nodeName": node, "containers": [{ "name": "client", "image": "ashlar-node" }] });
+        api.create(
+            "pods",
+            &json!({ "metadata": { "name": name, "labels": labels }, "spec": spec }),
+        );
+        api.patch(
+            "pods",
+            &format!("{name}/status"),
+            &json!({ "status": ready }),
+        );
     }
     let template = json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {},
@@ -231,7 +245,7 @@ impl World {
         world.kubelets = Some(std::thread::spawn(move || {
             while !stop.load(Ordering::SeqCst) {
                 kubelets(&cluster, &api, &runtime, &mut nodes.lock().unwrap(), &asked);
-                std::thread::sleep(Duration::from_millis(50));
+                std::thread::sleep(Duration::from_millis(100));
             }
         }));
         world
@@ -347,6 +361,7 @@ fn publish(volume: &str, node: &str, mode: Mode) -> rpc::ControllerPublishVolume
 
 #[test]
 fn a_share_has_one_server_which_is_fenced_when_another_takes_its_place() {
+    let Some(_network) = prepare() else { return };
     let world = World::new(1);
     let volume = world.make("files");
     let address = world.publish(0, &volume, "node-1");
@@ -433,6 +448,7 @@ fn a_share_has_one_server_which_is_fenced_when_another_takes_its_place() {
 
 #[test]
 fn controllers_that_die_and_an_api_that_is_away_only_cost_time() {
+    let Some(_network) = prepare() else { return };
     let mut world = World::new(2);
     let volumes: Vec<String> = ["a", "b", "c"].map(|name| world.make(name)).into();
     for (number, volume) in volumes.iter().enumerate() {
@@ -499,6 +515,7 @@ fn controllers_that_die_and_an_api_that_is_away_only_cost_time() {
 
 #[test]
 fn a_share_holds_still_for_snapshots_and_grows_where_its_server_is() {
+    let Some(_network) = prepare() else { return };
     let world = World::new(1);
     let volume = world.make("files");
     world.publish(0, &volume, "node-1");
@@ -547,6 +564,8 @@ fn a_share_holds_still_for_snapshots_and_grows_where_its_server_is() {
     let pods = world.api.all("pods");
     let pod = pods.iter().find(|p| p["metadata"]["name"] == *pod).unwrap();
     assert_eq!(pod["spec"]["volumes"][0]["secret"]["secretName"], "keys");
+    // The chart's role allows the watches; without them the controller would fall back to polling.
+    assert!(!world.drivers[0].log().contains("cannot watch"));
     // One that was made for one node is not said to be for many.
     world.runtime.block_on(async {
         let made = controller.create_volume(create("alone", GIB, &[])).await;

@@ -9,18 +9,22 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::metadata as pb;
+use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kube::api::{DeleteParams, Preconditions};
 use serde_json::{Value, json};
 use tonic::Code;
 
-use super::api::ApiError;
-use super::leader::Tenure;
-use super::objects::{EndpointSlice, Node, Pod, Service, holds};
 use super::placement::{self, Candidate};
 use super::planner::Reason;
 use super::record::{Record, name, pod_name};
 use super::template::{self, Filling};
 use super::{LABEL, NFS_PORT, Shares, other_use};
 use crate::errors::{Error, Result};
+use crate::kubernetes::objects::{
+    has_ended, is_deleting, name_of, node_is_ready, node_of, pod_is_ready,
+};
+use crate::kubernetes::{ApiError, Tenure, delete_uid};
 use crate::metrics::SHARE_SERVERS_BEGUN;
 
 /// Most nodes that are asked for before a share waits for the next turn.
@@ -36,11 +40,6 @@ pub(super) struct Share {
     pub(super) record: Record,
     pub(super) pods: Vec<Pod>,
     pub(super) slice: Option<EndpointSlice>,
-}
-
-/// Whether a pod's processes have ended.
-pub(super) fn has_ended(pod: &Pod) -> bool {
-    matches!(pod.status.phase.as_str(), "Succeeded" | "Failed")
 }
 
 /// Nodes that have disks, none of which answers.
@@ -94,21 +93,20 @@ impl Ground {
     ) -> Result<Self> {
         refused.retain(|_, at| at.elapsed() < REFUSED_FOR);
         let inner = &shares.inner;
-        let clients = inner.api.list::<Pod>(&inner.options.client_pods).await;
+        let clients = inner.api.own::<Pod>();
+        let clients = clients.with_labels(&inner.options.client_pods).await;
         let clients = clients.map_err(|e| e.when("list the volume clients"))?;
-        let is_ready = |p: &Pod| {
-            p.metadata.deletion_timestamp.is_none() && holds(&p.status.conditions, "Ready")
-        };
+        let is_ready = |p: &Pod| !is_deleting(p) && pod_is_ready(p);
         let disks = inner.metadata.disks().await?;
         let silent = silent_nodes(&disks);
         let nodes: HashSet<&String> = disks.iter().map(|d| &d.node_name).collect();
         let runs_for = inner.started.elapsed();
         let is_too_early = placement::is_too_early(runs_for, nodes.len(), silent.len());
         let clients = clients.into_iter().filter(is_ready);
-        let clients = clients.map(|p| p.spec.node_name);
+        let clients = clients.map(|p| node_of(&p).to_owned());
         let mut servers = HashMap::new();
         for pod in all.iter().flat_map(|s| &s.pods).filter(|p| !has_ended(p)) {
-            *servers.entry(pod.spec.node_name.clone()).or_insert(0) += 1;
+            *servers.entry(node_of(pod).to_owned()).or_insert(0) += 1;
         }
         Ok(Self {
             clients: clients
@@ -160,8 +158,8 @@ impl Ground {
         let in_sync = replicas.filter(|r| r.state() == pb::ReplicaState::InSync);
         let near: HashSet<&String> = in_sync.filter_map(|r| self.disks.get(&r.disk_id)).collect();
         let open = share.pods.iter().filter(|p| !has_ended(p));
-        let taken: HashSet<&String> = open.map(|p| &p.spec.node_name).collect();
-        let free = self.clients.iter().filter(|n| !taken.contains(n));
+        let taken: HashSet<&str> = open.map(node_of).collect();
+        let free = self.clients.iter().filter(|n| !taken.contains(n.as_str()));
         let candidates = free.map(|node| Candidate {
             node: node.clone(),
             replica: near.contains(node),
@@ -176,10 +174,10 @@ impl Ground {
         if let Some(takes) = self.takes.get(node) {
             return Ok(*takes);
         }
-        let found = shares.inner.api.get::<Node>(node).await;
+        let found = shares.inner.api.all::<Node>().get(node).await;
         let found = found.map_err(|e| e.when(format!("look at node {node}")))?;
-        let takes =
-            found.is_some_and(|n| !n.spec.unschedulable && holds(&n.status.conditions, "Ready"));
+        let is_cordoned = |n: &Node| n.spec.as_ref().and_then(|s| s.unschedulable) == Some(true);
+        let takes = found.is_some_and(|n| !is_cordoned(&n) && node_is_ready(&n));
         self.takes.insert(node.to_owned(), takes);
         if takes {
             self.refused.remove(node);
@@ -240,7 +238,7 @@ impl Shares {
         };
         let pod = template::pod(&inner.options.pod, filling).await?;
         tenure.check()?;
-        let made = inner.api.create::<Pod>(&pod).await;
+        let made = inner.api.own::<Pod>().create(&pod).await;
         made.map_err(|e| e.when(doing()))?;
         SHARE_SERVERS_BEGUN
             .counter_of(&[reason.name()])
@@ -283,13 +281,9 @@ impl Shares {
             "nodeName": share.record.node,
         }]);
         tenure.check()?;
-        let api = &self.inner.api;
+        let slices = self.inner.api.own::<EndpointSlice>();
         let led = match &share.slice {
-            Some(slice) => {
-                let change = json!({ "endpoints": endpoints });
-                let version = &slice.metadata.resource_version;
-                api.patch::<EndpointSlice>(&name, version, change).await
-            }
+            Some(slice) => slices.patch(slice, json!({ "endpoints": endpoints })).await,
             None => {
                 let slice = json!({
                     "apiVersion": "discovery.k8s.io/v1",
@@ -307,7 +301,7 @@ impl Shares {
                     "endpoints": endpoints,
                     "ports": [{ "name": "nfs", "port": NFS_PORT, "protocol": "TCP" }],
                 });
-                api.create::<EndpointSlice>(&slice).await
+                slices.create(&slice).await
             }
         };
         led.map_err(|e| e.when(format!("lead the clients of volume {}", share.volume)))?;
@@ -318,13 +312,11 @@ impl Shares {
 
     /// Deletes a server's pod; by force: without waiting for its kubelet.
     pub(super) async fn remove(&self, tenure: &Tenure, pod: &Pod, by_force: bool) -> Result<()> {
-        let mut options = options(json!({ "uid": pod.metadata.uid }));
-        if by_force {
-            options["gracePeriodSeconds"] = json!(0);
-        }
+        let mut options = delete_uid(pod);
+        options.grace_period_seconds = by_force.then_some(0);
         tenure.check()?;
-        let name = &pod.metadata.name;
-        match self.inner.api.delete::<Pod>(name, &options).await {
+        let name = name_of(pod);
+        match self.inner.api.own::<Pod>().delete(name, &options).await {
             // Another one of this name is not meant.
             Ok(()) | Err(ApiError::Conflict) => {
                 tracing::info!(pod = name, by_force, "pod of a server deleted");
@@ -352,13 +344,17 @@ impl Shares {
         let api = &self.inner.api;
         let name = name(share.volume);
         // Not left to Kubernetes: a share that begins anew would find it, and lose it.
-        api.delete::<EndpointSlice>(&name, &options(json!({})))
+        api.own::<EndpointSlice>()
+            .delete(&name, &DeleteParams::default())
             .await
             .map_err(|e| e.when(doing()))?;
         let meta = &share.service.metadata;
-        let same = json!({ "uid": meta.uid, "resourceVersion": meta.resource_version });
+        let same = DeleteParams::default().preconditions(Preconditions {
+            uid: meta.uid.clone(),
+            resource_version: meta.resource_version.clone(),
+        });
         tenure.check()?;
-        match api.delete::<Service>(&name, &options(same)).await {
+        match api.own::<Service>().delete(&name, &same).await {
             Ok(()) => {
                 tracing::info!(volume = %share.volume, "shared file system has no users any more")
             }
@@ -368,11 +364,6 @@ impl Shares {
         }
         Ok(())
     }
-}
-
-/// DeleteOptions.
-fn options(preconditions: Value) -> Value {
-    json!({ "apiVersion": "v1", "kind": "DeleteOptions", "preconditions": preconditions })
 }
 
 /// An owner reference: the object goes with the Service. Without a controller a pod counts as one that nobody would make again, and `kubectl drain`

@@ -1,22 +1,27 @@
-//! Looks at the shares, and does what the planner wants, for as long as this process leads.
+//! Control loop of the RWX controller: polls the servers and runs the planner's steps while it leads.
 //!
-//! Invariants: something is done only after a fresh look; every turn takes bounded time; a share whose step fails does not hold up others.
+//! Invariants: watches show when to act, and each action follows a fresh list;
+//! every turn takes bounded time; a share whose step fails does not hold up others.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::net::{IpAddr, Ipv4Addr};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ashlar_proto::ids::VolumeId;
+use k8s_openapi::api::core::v1::Pod;
 use tokio::task::JoinSet;
 
 use super::Shares;
-use super::actions::{Ground, Refused, Share, has_ended, is_passing, silent_nodes, unix_ms};
-use super::leader::Tenure;
-use super::objects::{EndpointSlice, Pod, Service, holds};
+use super::actions::{Ground, Refused, Share, is_passing, silent_nodes, unix_ms};
 use super::planner::{self, Reason, Seen, Step, Voice};
-use super::record::{Record, server_of, volume_of};
+use super::record::server_of;
 use super::servers::Voices;
+use super::view::View;
 use crate::errors::Result;
+use crate::kubernetes::Tenure;
+use crate::kubernetes::objects::{
+    address_like, cluster_ip, endpoint, has_ended, name_of, node_of, phase, pod_is_ready,
+};
 use crate::metrics::SHARES;
 
 /// Between two turns while all is well: servers are asked how they are.
@@ -27,8 +32,8 @@ const BUSY_PAUSE: Duration = Duration::from_millis(400);
 const FOLLOW_PAUSE: Duration = Duration::from_millis(200);
 /// After a turn that failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// A look is good for so long while all is well: it finds users that came by another controller.
-const LOOK_EVERY: Duration = Duration::from_secs(3);
+/// Shortest pause, so that a burst of changes does not become a burst of requests to all servers.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
 /// Steps that are carried out at the same time.
 const STEPS_AT_ONCE: usize = 16;
 
@@ -37,7 +42,7 @@ pub(super) struct Keeper {
     shares: Shares,
     tenure: Tenure,
     voices: Voices,
-    view: Option<(Instant, Vec<Share>)>,
+    view: View,
     /// Nodes of whose disks metadata hears nothing; looked at while a server was never heard.
     silent_nodes: HashSet<String>,
     refused: Refused,
@@ -46,21 +51,23 @@ pub(super) struct Keeper {
 impl Keeper {
     pub(super) fn new(shares: Shares, tenure: Tenure) -> Self {
         Self {
+            view: View::watch(&shares),
             shares,
             tenure,
             voices: Voices::default(),
-            view: None,
             silent_nodes: HashSet::new(),
             refused: Refused::new(),
         }
     }
 
     pub(super) async fn run(mut self) {
+        self.view.ready().await;
         loop {
             let pause = self.turn().await;
+            tokio::time::sleep(PAUSE_MIN).await;
             tokio::select! {
-                () = tokio::time::sleep(pause) => {}
-                () = self.shares.inner.changed.notified() => self.view = None,
+                () = tokio::time::sleep(pause.saturating_sub(PAUSE_MIN)) => {}
+                () = self.view.changed() => {}
             }
         }
     }
@@ -68,7 +75,6 @@ impl Keeper {
     /// One turn; the pause after it.
     async fn turn(&mut self) -> Duration {
         if self.tenure.check().is_err() {
-            self.view = None;
             // Whoever leads counts them.
             count(&[], |_| false);
             return FOLLOW_PAUSE;
@@ -77,20 +83,13 @@ impl Keeper {
             Ok(pause) => pause,
             Err(error) => {
                 tracing::warn!(%error, "cannot look after the shared file systems; trying again");
-                self.view = None;
                 RETRY_PAUSE
             }
         }
     }
 
     async fn care(&mut self) -> Result<Duration> {
-        let view = self.view.take();
-        let view = view.filter(|(at, _)| at.elapsed() < LOOK_EVERY);
-        let is_fresh = view.is_none();
-        let (at, mut all) = match view {
-            Some(view) => view,
-            None => (Instant::now(), look(&self.shares).await?),
-        };
+        let all = self.view.current().await?;
         let pods = all
             .iter()
             .flat_map(|s| s.pods.iter().map(|p| (family(s), p)));
@@ -109,32 +108,33 @@ impl Keeper {
         }
         count(&all, |s| self.is_served(s));
         if steps.iter().all(|s| *s == Step::Rest) {
-            self.view = Some((at, all));
             return Ok(REST_PAUSE);
         }
-        if !is_fresh {
-            // Before anything is done. The servers are not asked once more: their clients wait.
-            all = look(&self.shares).await?;
-            steps = all.iter().map(|s| self.plan(s)).collect();
+        if steps.iter().any(|s| !matches!(s, Step::Rest | Step::Wait)) {
+            // The servers are not polled again: their clients are waiting.
+            let all = self.view.fresh().await?;
+            let steps = all.iter().map(|s| self.plan(s)).collect();
+            self.carry_out(&all, steps).await?;
         }
-        self.carry_out(&all, steps).await?;
         Ok(BUSY_PAUSE)
     }
 
     fn seen(&self, share: &Share) -> Vec<Seen> {
         let seen = |pod: &Pod| {
-            let (_, generation) = server_of(&pod.metadata.name)?;
+            let (_, generation) = server_of(name_of(pod))?;
+            let status = pod.status.as_ref();
+            let reason = status.and_then(|s| s.reason.as_deref());
             let (known, deleting, voice) = self.voices.of(pod);
             Some(Seen {
-                name: pod.metadata.name.clone(),
+                name: name_of(pod).to_owned(),
                 generation,
-                address: pod.address_like(family(share)),
+                address: address_like(pod, family(share)),
                 ended: has_ended(pod),
-                rejected: has_ended(pod) && !pod.status.reason.is_empty(),
-                taken: pod.status.start_time.is_some(),
-                running: pod.status.phase == "Running",
-                ready: holds(&pod.status.conditions, "Ready"),
-                node_silent: self.silent_nodes.contains(&pod.spec.node_name),
+                rejected: has_ended(pod) && reason.is_some_and(|r| !r.is_empty()),
+                taken: status.is_some_and(|s| s.start_time.is_some()),
+                running: phase(pod) == "Running",
+                ready: pod_is_ready(pod),
+                node_silent: self.silent_nodes.contains(node_of(pod)),
                 deleting,
                 known,
                 voice,
@@ -144,13 +144,13 @@ impl Keeper {
     }
 
     fn plan(&self, share: &Share) -> Step {
-        let endpoint = share.slice.as_ref().and_then(EndpointSlice::address);
+        let endpoint = share.slice.as_ref().and_then(endpoint);
         planner::plan(&share.record, &self.seen(share), endpoint, unix_ms())
     }
 
     /// Whether a share's users have a server.
     fn is_served(&self, share: &Share) -> bool {
-        let endpoint = share.slice.as_ref().and_then(EndpointSlice::address);
+        let endpoint = share.slice.as_ref().and_then(endpoint);
         let seen = self.seen(share);
         let mut serving = seen.iter().filter(|p| !p.ended && planner::serves(p));
         endpoint.is_some() && serving.any(|p| p.address == endpoint)
@@ -217,7 +217,7 @@ impl Shares {
             Step::Lead(address) => self.lead(tenure, share, address).await,
             Step::End => self.end(tenure, share).await,
             Step::Remove { pod, by_force } => {
-                match share.pods.iter().find(|p| p.metadata.name == pod) {
+                match share.pods.iter().find(|p| name_of(*p) == pod) {
                     Some(pod) => self.remove(tenure, pod, by_force).await,
                     None => Ok(()),
                 }
@@ -240,8 +240,7 @@ fn log(volume: VolumeId, done: Result<()>) {
 
 /// An address of the family in which a share's clients reach it.
 fn family(share: &Share) -> IpAddr {
-    let address = share.service.spec.cluster_ip.parse();
-    address.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED))
+    cluster_ip(&share.service).unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED))
 }
 
 /// Tells how many shares with users have a server, and how many have none.
@@ -251,51 +250,4 @@ fn count(all: &[Share], is_served: impl Fn(&Share) -> bool) {
     for (state, shares) in [("served", served), ("unserved", unserved)] {
         SHARES.gauge_of(&[state]).set(shares.len() as f64);
     }
-}
-
-/// All shares, as Kubernetes shows them.
-async fn look(shares: &Shares) -> Result<Vec<Share>> {
-    let (api, labels) = (&shares.inner.api, shares.labels());
-    let (services, pods, slices) = tokio::join!(
-        api.list::<Service>(&labels),
-        api.list::<Pod>(&labels),
-        api.list::<EndpointSlice>(&labels),
-    );
-    let doing = "look at the shared file systems";
-    let (services, pods, slices) = (
-        services.map_err(|e| e.when(doing))?,
-        pods.map_err(|e| e.when(doing))?,
-        slices.map_err(|e| e.when(doing))?,
-    );
-    let mut pods_of: HashMap<_, Vec<Pod>> = HashMap::new();
-    for pod in pods {
-        if let Some((volume, _)) = server_of(&pod.metadata.name) {
-            pods_of.entry(volume).or_default().push(pod);
-        }
-    }
-    let mut slice_of: HashMap<_, EndpointSlice> = HashMap::new();
-    for slice in slices {
-        if let Some(volume) = volume_of(&slice.metadata.name) {
-            slice_of.insert(volume, slice);
-        }
-    }
-    let mut all = Vec::new();
-    for service in services {
-        let Some(volume) = volume_of(&service.metadata.name) else {
-            continue;
-        };
-        match Record::of(&service) {
-            Ok(record) => all.push(Share {
-                volume,
-                record,
-                pods: pods_of.remove(&volume).unwrap_or_default(),
-                slice: slice_of.remove(&volume),
-                service,
-            }),
-            Err(error) => {
-                tracing::error!(%volume, %error, "a shared file system is not looked after")
-            }
-        }
-    }
-    Ok(all)
 }

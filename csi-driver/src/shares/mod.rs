@@ -1,7 +1,7 @@
 //! Shared file systems: volumes that many nodes mount, each served by one NFS server in a pod.
 //!
-//! What nodes want is written where everybody sees it: in an annotation of the share's Service ([`record`]). One controller ([`leader`])
-//! looks at what there is ([`keeper`]), decides what comes next ([`planner`], [`placement`]) and does it ([`actions`]). Requests of
+//! What nodes want is written where everybody sees it: in an annotation of the share's Service ([`record`]). The leading controller
+//! watches what there is ([`view`], [`keeper`]), decides what comes next ([`planner`], [`placement`]) and does it ([`actions`]). Requests of
 //! CSI only change who uses a share, and wait.
 //!
 //! Invariants:
@@ -12,15 +12,13 @@
 //!   there before its volume's publications are looked at, and the other way round.
 
 mod actions;
-mod api;
 mod keeper;
-mod leader;
-mod objects;
 mod placement;
 mod planner;
 mod record;
 mod servers;
 mod template;
+mod view;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -32,22 +30,22 @@ use std::time::{Duration, Instant};
 use ashlar_platform::identity::Tls;
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::metadata as pb;
+use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::json;
-use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tonic::Status;
 
-pub use api::{Account, AccountError};
+pub use crate::kubernetes::{Account, AccountError};
 pub(crate) use planner::SILENCE;
 pub use record::Use;
 
-use self::api::{Api, ApiError};
 use self::keeper::Keeper;
-use self::leader::Leader;
-use self::objects::{EndpointSlice, Pod, Service};
 use self::record::{Record, name, pod_name, volume_of};
 use self::servers::Servers;
 use crate::errors::{Error, Result};
+use crate::kubernetes::objects::{address_like, cluster_ip, name_of};
+use crate::kubernetes::{ApiError, Client, Leader};
 use crate::metadata::Metadata;
 use crate::parameters::{FsType, ShareServer};
 use crate::validate::{Capability, Mode};
@@ -83,13 +81,11 @@ pub struct Shares {
 }
 
 struct Inner {
-    api: Api,
+    api: Client,
     metadata: Metadata,
     servers: Servers,
     options: ShareOptions,
     driver_name: String,
-    /// A record was changed here.
-    changed: Notify,
     /// When this process began.
     started: Instant,
 }
@@ -108,7 +104,7 @@ pub fn is_share(capability: &Capability) -> bool {
 /// What is said where no Kubernetes API is known.
 pub fn not_offered() -> Error {
     Error::Precondition(
-        "a file system on several nodes (ReadWriteMany) needs a server in a pod, and this controller was started without --kubernetes; \
+        "a file system on several nodes (ReadWriteMany) needs a server in a pod, and this controller was started without --kubernetes or with --no-shares; \
          set csi.shares.enabled in the chart, or use volumeMode: Block"
             .to_owned(),
     )
@@ -170,12 +166,11 @@ impl Shares {
         driver_name: String,
     ) -> std::result::Result<Self, AccountError> {
         let inner = Inner {
-            api: Api::open(&options.account).await?,
+            api: Client::open(&options.account).await?,
             metadata,
             servers: Servers::new(tls),
             options,
             driver_name,
-            changed: Notify::new(),
             started: Instant::now(),
         };
         Ok(Self {
@@ -186,7 +181,7 @@ impl Shares {
     /// Looks after the shares for as long as this process is the one to do it; never returns.
     pub async fn keep(self) {
         let lease = format!("shares.{}", self.inner.driver_name);
-        let leader = Leader::new(self.inner.api.clone(), lease);
+        let leader = Leader::new(&self.inner.api, lease);
         let keeper = Keeper::new(self, leader.tenure());
         tokio::join!(leader.run(), keeper.run());
     }
@@ -196,7 +191,7 @@ impl Shares {
     }
 
     async fn find(&self, volume: VolumeId) -> Result<Option<(Service, Record)>> {
-        let found = self.inner.api.get::<Service>(&name(volume)).await;
+        let found = self.inner.api.own::<Service>().get(&name(volume)).await;
         let found = found.map_err(|e| e.when(format!("look for a server of volume {volume}")))?;
         found
             .map(|service| Record::of(&service).map(|record| (service, record)))
@@ -277,9 +272,14 @@ impl Shares {
             self.refuse_published(volume, &user.node).await?;
             return Ok(None);
         }
-        let slice = self.inner.api.get::<EndpointSlice>(&name(volume)).await;
+        let slice = self
+            .inner
+            .api
+            .own::<EndpointSlice>()
+            .get(&name(volume))
+            .await;
         let served = slice.map_err(|e| e.when(doing()))?.is_some();
-        Ok(service.spec.cluster_ip.parse().ok().filter(|_| served))
+        Ok(cluster_ip(&service).filter(|_| served))
     }
 
     /// Refuses to share a volume that somebody has in another way, and forgets the wish.
@@ -331,11 +331,12 @@ impl Shares {
 
     /// The users of every share that has, or had, a server.
     pub async fn users(&self) -> Result<HashMap<VolumeId, Vec<String>>> {
-        let services = self.inner.api.list::<Service>(&self.labels()).await;
+        let services = self.inner.api.own::<Service>();
+        let services = services.with_labels(&self.labels()).await;
         let services = services.map_err(|e| e.when("list the shared volumes"))?;
         let mut users = HashMap::new();
         for service in services {
-            let volume = volume_of(&service.metadata.name);
+            let volume = volume_of(name_of(&service));
             if let (Some(volume), Ok(record)) = (volume, Record::of(&service))
                 && record.generation > 0
             {
@@ -355,10 +356,10 @@ impl Shares {
         }
         let doing = || format!("find the server of volume {volume}");
         let pod_name = pod_name(volume, record.generation);
-        let pod = self.inner.api.get::<Pod>(&pod_name).await;
-        let like = service.spec.cluster_ip.parse();
+        let pod = self.inner.api.own::<Pod>().get(&pod_name).await;
+        let like = cluster_ip(&service);
         let address = match (pod.map_err(|e| e.when(doing()))?, like) {
-            (Some(pod), Ok(like)) => pod.address_like(like),
+            (Some(pod), Some(like)) => address_like(&pod, like),
             _ => None,
         };
         let why = "it is being replaced; try again when it has come up";
@@ -445,9 +446,7 @@ impl Shares {
             // No selector: the controller says where it leads.
             "spec": { "ports": [{ "name": "nfs", "port": NFS_PORT, "protocol": "TCP" }] },
         });
-        let made = self.inner.api.create(&service).await;
-        self.inner.changed.notify_one();
-        made
+        self.inner.api.own().create(&service).await
     }
 
     /// Replaces the record, if the Service is still what it was read from.
@@ -456,14 +455,7 @@ impl Shares {
         service: &Service,
         record: &Record,
     ) -> std::result::Result<Service, ApiError> {
-        let meta = &service.metadata;
         let change = json!({ "metadata": { "annotations": record.annotation() } });
-        let written = self
-            .inner
-            .api
-            .patch(&meta.name, &meta.resource_version, change)
-            .await;
-        self.inner.changed.notify_one();
-        written
+        self.inner.api.own().patch(service, change).await
     }
 }

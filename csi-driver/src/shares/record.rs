@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 
 use ashlar_proto::ids::VolumeId;
+use k8s_openapi::api::core::v1::Service;
+use kube::ResourceExt as _;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::objects::Service;
 use crate::errors::{Error, Result};
 use crate::parameters::{FsType, ShareServer};
 
@@ -82,8 +83,8 @@ impl Record {
 
     /// Reads it from a share's Service.
     pub fn of(service: &Service) -> Result<Self> {
-        let name = &service.metadata.name;
-        let text = service.metadata.annotations.get(ANNOTATION);
+        let name = service.name_any();
+        let text = service.annotations().get(ANNOTATION);
         let record = text.and_then(|t| serde_json::from_str(t).ok());
         record.ok_or_else(|| {
             Error::Precondition(format!(

@@ -13,14 +13,15 @@ use ashlar_proto::access::Role;
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::share as pb;
 use ashlar_proto::rpc::share::share_client::ShareClient;
+use k8s_openapi::api::core::v1::Pod;
 use tokio::task::JoinSet;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use super::objects::Pod;
 use super::planner::Voice;
 use super::record::server_of;
 use crate::errors::{Error, Result};
+use crate::kubernetes::objects::{address_like, is_deleting, name_of, uid_of};
 
 /// Where they listen for it.
 pub const PORT: u16 = 2050;
@@ -146,7 +147,7 @@ impl Voices {
     /// Asks all servers at once how they are; those that are not among them are forgotten. `like` says of which family the address is.
     pub async fn listen(&mut self, servers: &Servers, pods: &[(IpAddr, &Pod)]) {
         self.known
-            .retain(|uid, _| pods.iter().any(|(_, p)| p.metadata.uid == *uid));
+            .retain(|uid, _| pods.iter().any(|(_, p)| uid_of(*p) == uid));
         self.ask(servers, pods, STATUS_TIMEOUT).await;
     }
 
@@ -155,7 +156,7 @@ impl Voices {
     pub async fn listen_again(&mut self, servers: &Servers, pods: &[(IpAddr, &Pod)]) {
         let mut silent = Vec::new();
         for (like, pod) in pods {
-            if let Some(known) = self.known.get_mut(&pod.metadata.uid)
+            if let Some(known) = self.known.get_mut(uid_of(*pod))
                 && known.said.is_none()
                 && known.heard.is_some()
             {
@@ -169,7 +170,7 @@ impl Voices {
     async fn ask(&mut self, servers: &Servers, pods: &[(IpAddr, &Pod)], limit: Duration) {
         let mut questions = JoinSet::new();
         for (like, pod) in pods {
-            let uid = &pod.metadata.uid;
+            let uid = uid_of(*pod).to_owned();
             let known = self.known.entry(uid.clone()).or_insert_with(|| Known {
                 since: Instant::now(),
                 deleting: None,
@@ -177,20 +178,18 @@ impl Voices {
                 said: None,
                 client: None,
             });
-            if pod.metadata.deletion_timestamp.is_some() {
+            if is_deleting(*pod) {
                 known.deleting.get_or_insert_with(Instant::now);
             }
             known.said = None;
-            let Some(address) = pod.address_like(*like) else {
+            let Some(address) = address_like(pod, *like) else {
                 continue;
             };
             if known.client.as_ref().is_none_or(|(at, _)| *at != address) {
                 known.client = servers.client(address).ok().map(|c| (address, c));
             }
-            if let (Some((_, client)), Some(server)) =
-                (&known.client, server_of(&pod.metadata.name))
-            {
-                let (uid, mut client) = (uid.clone(), client.clone());
+            if let (Some((_, client)), Some(server)) = (&known.client, server_of(name_of(*pod))) {
+                let mut client = client.clone();
                 questions.spawn(async move {
                     let asked = client.get_status(pb::GetStatusRequest {});
                     let answer = tokio::time::timeout(limit, asked).await;
@@ -211,7 +210,7 @@ impl Voices {
 
     /// For how long a pod is known, for how long it is being deleted, and what it says.
     pub fn of(&self, pod: &Pod) -> (Duration, Option<Duration>, Voice) {
-        let Some(known) = self.known.get(&pod.metadata.uid) else {
+        let Some(known) = self.known.get(uid_of(pod)) else {
             return (Duration::ZERO, None, Voice::Unheard);
         };
         let voice = match (known.said, known.heard) {
@@ -246,7 +245,8 @@ mod tests {
     use tokio_stream::wrappers::TcpListenerStream;
     use tonic::{Request, Response};
 
-    use super::super::objects::PodIp;
+    use k8s_openapi::api::core::v1::PodIP;
+
     use super::super::record::pod_name;
     use super::*;
 
@@ -329,10 +329,10 @@ mod tests {
     async fn a_server_that_only_an_old_connection_does_not_reach_is_not_lost() {
         let (server, address) = Disturbed::start().await;
         let mut pod = Pod::default();
-        pod.metadata.name = pod_name(server.volume, 1);
-        pod.status.pod_ips = vec![PodIp {
+        pod.metadata.name = Some(pod_name(server.volume, 1));
+        pod.status.get_or_insert_default().pod_ips = Some(vec![PodIP {
             ip: address.to_string(),
-        }];
+        }]);
         let (servers, mut voices) = (Servers::new(None), Voices::default());
         let pods = [(address, &pod)];
         voices.listen(&servers, &pods).await;

@@ -1,436 +1,340 @@
-//! A small API server of Kubernetes, as strict as the real one about what shared file systems rely on: it is there at once, where
-//! [`KubernetesCluster`](super::KubernetesCluster) takes minutes.
+//! A real Kubernetes control plane on loopback, without kubelets: the test plays the nodes.
 //!
-//! It knows a few kinds of objects, and of each what the chart's roles let the controller do; everything else is refused. Objects have versions;
-//! a patch that names an old one, and a deletion whose preconditions do not hold, are conflicts. What an object owns goes with it. Pods are
-//! deleted when their kubelet, which is the test, says so, or by force.
+//! It starts in seconds, where [`KubernetesCluster`](super::KubernetesCluster) takes minutes. The
+//! binaries come from `.ci/install-control-plane.sh`.
 //!
-//! Invariant: a request is carried out whole or not at all, one at a time.
+//! Invariants: the driver connects as the chart's service account, under the chart's RBAC rules,
+//! through a proxy that injects faults. The test connects directly, as an administrator.
 
-use std::collections::BTreeMap;
-use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
+mod proxy;
+
+use std::fs::{self, File};
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use reqwest::{Certificate, Method};
 use serde_json::{Value, json};
+use tokio::runtime::Runtime;
 
+use self::proxy::Proxy;
+use super::tools::{Helper, go_tool, have, run_ok, wait_until};
+
+/// The namespace of the chart's release.
 const NAMESPACE: &str = "ashlar-system";
-const TOKEN: &str = "a-token-of-the-controller";
+const ADMIN_TOKEN: &str = "test-administrator";
+/// etcd takes `unix://HOST:PORT` as the name of a socket in its working directory.
+const ETCD: &str = "unix://etcd-client:0";
+const ETCD_PEER: &str = "unix://etcd-peer:0";
+const LIMIT: Duration = Duration::from_secs(180);
+const MERGE_PATCH: &str = "application/merge-patch+json";
 
-/// A kind of object: where it is served, its names, and what may be done.
-struct Kind {
-    api: &'static str,
-    plural: &'static str,
-    name: &'static str,
-    verbs: &'static [&'static str],
-}
-
-/// As in charts/ashlar/templates/rbac.yaml.
-const KINDS: [Kind; 5] = [
-    Kind {
-        api: "api/v1",
-        plural: "services",
-        name: "Service",
-        verbs: &["GET", "POST", "PATCH", "DELETE"],
-    },
-    Kind {
-        api: "api/v1",
-        plural: "pods",
-        name: "Pod",
-        verbs: &["GET", "POST", "DELETE"],
-    },
-    Kind {
-        api: "apis/discovery.k8s.io/v1",
-        plural: "endpointslices",
-        name: "EndpointSlice",
-        verbs: &["GET", "POST", "PATCH", "DELETE"],
-    },
-    Kind {
-        api: "apis/coordination.k8s.io/v1",
-        plural: "leases",
-        name: "Lease",
-        verbs: &["GET", "POST", "PATCH"],
-    },
-    Kind {
-        api: "api/v1",
-        plural: "nodes",
-        name: "Node",
-        verbs: &["GET"],
-    },
-];
-
-#[derive(Default)]
-struct State {
-    /// By plural and name.
-    objects: BTreeMap<(String, String), Value>,
-    version: u64,
-}
-
-/// A refusal: code, reason, message.
-type Refusal = (u16, &'static str, String);
-
-/// A running API server; it ends with the test.
+/// A running control plane. It ends when dropped.
+///
+/// Methods name a collection by its plural, such as `nodes`. A namespaced one is in the release's
+/// namespace, unless it is written `NAMESPACE/PLURAL`. They panic if the API server refuses.
 pub struct Kubernetes {
-    state: Arc<Mutex<State>>,
-    away: Arc<AtomicBool>,
-    slow_ms: Arc<AtomicU64>,
-    port: u16,
-    account: PathBuf,
+    /// Newest first, which is the order in which they are stopped.
+    processes: Vec<Helper>,
+    directory: PathBuf,
+    address: SocketAddr,
+    proxy: Proxy,
+    client: reqwest::Client,
+    runtime: Runtime,
 }
 
-struct Request {
-    method: String,
-    path: String,
-    kind: String,
-    token: String,
-    body: Vec<u8>,
+fn tool(name: &str) -> String {
+    go_tool(&format!("control-plane/bin/{name}"))
+}
+
+/// The URL path of a collection.
+fn path(collection: &str) -> String {
+    let (namespace, plural) = collection
+        .split_once('/')
+        .unwrap_or((NAMESPACE, collection));
+    let (api, is_namespaced) = match plural {
+        "namespaces" | "nodes" | "persistentvolumes" => ("api/v1", false),
+        "volumeattachments" | "storageclasses" | "csidrivers" | "csinodes" => {
+            ("apis/storage.k8s.io/v1", false)
+        }
+        "csistoragecapacities" => ("apis/storage.k8s.io/v1", true),
+        "clusterroles" | "clusterrolebindings" => ("apis/rbac.authorization.k8s.io/v1", false),
+        "roles" | "rolebindings" => ("apis/rbac.authorization.k8s.io/v1", true),
+        "endpointslices" => ("apis/discovery.k8s.io/v1", true),
+        "statefulsets" => ("apis/apps/v1", true),
+        "jobs" => ("apis/batch/v1", true),
+        _ => ("api/v1", true),
+    };
+    match is_namespaced {
+        true => format!("/{api}/namespaces/{namespace}/{plural}"),
+        false => format!("/{api}/{plural}"),
+    }
 }
 
 impl Kubernetes {
-    /// Serves on a port of loopback; `account` becomes the directory of a service account.
-    ///
-    /// # Panics
-    /// If it cannot.
-    pub fn start(account: &Path) -> Self {
-        std::fs::create_dir_all(account).expect("a directory");
-        std::fs::write(account.join("token"), TOKEN).expect("a token");
-        std::fs::write(account.join("namespace"), NAMESPACE).expect("a namespace");
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let server = Self {
-            port: listener.local_addr().expect("its number").port(),
-            state: Arc::default(),
-            away: Arc::default(),
-            slow_ms: Arc::default(),
-            account: account.to_owned(),
-        };
-        let (state, away) = (server.state.clone(), server.away.clone());
-        let slow_ms = server.slow_ms.clone();
-        std::thread::spawn(move || {
-            for stream in listener.incoming().flatten() {
-                let (state, away, slow_ms) = (state.clone(), away.clone(), slow_ms.clone());
-                // A client that goes away is none of our matter.
-                std::thread::spawn(move || drop(serve(&stream, &state, &away, &slow_ms)));
-            }
-        });
-        server
+    /// Whether the binaries are installed. If not, the running test is reported as skipped.
+    pub fn is_installed() -> bool {
+        have(&[&tool("etcd"), &tool("kube-apiserver"), &go_tool("helm")])
     }
 
-    /// Arguments of `csi-driver` that lead to it.
+    /// Starts etcd and kube-apiserver in `directory`, and installs the RBAC objects that the chart
+    /// renders with `--set values`.
+    ///
+    /// # Panics
+    /// If that fails.
+    pub fn start(directory: &Path, values: &str) -> Self {
+        fs::create_dir_all(directory).expect("a directory");
+        let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a key");
+        for (file, text) in [
+            ("ca.crt", own.cert.pem()),
+            ("tls.key", own.signing_key.serialize_pem()),
+            (
+                "tokens",
+                format!("{ADMIN_TOKEN},admin,admin,system:masters"),
+            ),
+            ("namespace", NAMESPACE.to_owned()),
+        ] {
+            fs::write(directory.join(file), text).expect("a file");
+        }
+        // An error means that a provider is installed already.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let ca = Certificate::from_der(own.cert.der()).expect("a certificate");
+        let client = reqwest::Client::builder().no_proxy().timeout(LIMIT);
+        let free = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let address = free.local_addr().expect("its address");
+        let runtime = Runtime::new().expect("a runtime");
+        let mut kubernetes = Self {
+            processes: Vec::new(),
+            directory: directory.to_owned(),
+            address,
+            proxy: Proxy::start(&runtime, address),
+            client: client.tls_certs_only([ca]).build().expect("a client"),
+            runtime,
+        };
+        drop(free);
+        kubernetes.start_api_server();
+        kubernetes.install_rbac(values);
+        kubernetes
+    }
+
+    fn start_api_server(&mut self) {
+        self.spawn(
+            "etcd",
+            &format!(
+                "--data-dir=etcd --unsafe-no-fsync --listen-client-urls={ETCD} \
+                 --advertise-client-urls={ETCD} --listen-peer-urls={ETCD_PEER} \
+                 --initial-advertise-peer-urls={ETCD_PEER} --initial-cluster=default={ETCD_PEER}"
+            ),
+        );
+        // The two admission plugins depend on controllers that do not run here.
+        self.spawn(
+            "kube-apiserver",
+            &format!(
+                "--etcd-servers={ETCD} --bind-address=127.0.0.1 --secure-port={} \
+                 --advertise-address=127.0.0.1 --endpoint-reconciler-type=none \
+                 --tls-cert-file=ca.crt --tls-private-key-file=tls.key --token-auth-file=tokens \
+                 --authorization-mode=RBAC --service-cluster-ip-range=10.96.0.0/16 \
+                 --service-account-issuer=https://kubernetes.default.svc \
+                 --service-account-signing-key-file=tls.key --service-account-key-file=ca.crt \
+                 --disable-admission-plugins=ServiceAccount,TaintNodesByCondition",
+                self.address.port()
+            ),
+        );
+        wait_until("kube-apiserver", LIMIT, || {
+            for process in &mut self.processes {
+                let ended = process.0.try_wait().expect("a child");
+                assert_eq!(ended, None, "a process of the control plane has ended");
+            }
+            let response = self.send(Method::GET, "/readyz", "text/plain", String::new());
+            matches!(response, Ok((200, _))).then_some(())
+        });
+    }
+
+    fn install_rbac(&self, values: &str) {
+        self.create("namespaces", &json!({ "metadata": { "name": NAMESPACE } }));
+        let chart = concat!(env!("CARGO_MANIFEST_DIR"), "/../charts/ashlar");
+        let arguments = [
+            "template",
+            "ashlar",
+            chart,
+            "--namespace",
+            NAMESPACE,
+            "--kube-version=1.34.0",
+            "--show-only=templates/serviceaccounts.yaml",
+            "--show-only=templates/rbac.yaml",
+            "--set",
+            values,
+        ];
+        for document in run_ok(&go_tool("helm"), &arguments).split("\n---\n") {
+            let kind = document.lines().find_map(|l| l.strip_prefix("kind: "));
+            let collection = format!("{}s", kind.expect("a kind").to_lowercase());
+            self.create_yaml(&collection, document);
+        }
+        let path = path("serviceaccounts") + "/ashlar-csi-controller/token";
+        let body = json!({ "spec": {} }).to_string();
+        let token = self.request(Method::POST, &path, "application/json", body);
+        let token = token.expect("the controller's service account");
+        let token = token["status"]["token"].as_str().expect("a token");
+        fs::write(self.directory.join("token"), token).expect("a file");
+    }
+
+    /// Starts kube-scheduler, and kube-controller-manager with the controllers for StatefulSets,
+    /// Jobs, claims and attachments. No controller judges nodes: the test sets their conditions.
+    ///
+    /// The attach/detach controller's periodic comparison with the VolumeAttachments is off, so
+    /// that it cannot hide a detach that only works after a delay.
+    ///
+    /// # Panics
+    /// If they cannot be started.
+    pub fn start_controllers(&mut self) {
+        let server = format!("https://{}", self.address);
+        let cluster = json!({ "server": server, "certificate-authority": "ca.crt" });
+        let config = json!({
+            "apiVersion": "v1",
+            "kind": "Config",
+            "clusters": [{ "name": "test", "cluster": cluster }],
+            "users": [{ "name": "admin", "user": { "token": ADMIN_TOKEN } }],
+            "contexts": [{ "name": "test", "context": { "cluster": "test", "user": "admin" } }],
+            "current-context": "test",
+        });
+        fs::write(self.directory.join("admin.conf"), config.to_string()).expect("a file");
+        let common = "--kubeconfig=admin.conf --secure-port=0 --leader-elect=false";
+        self.spawn("kube-scheduler", common);
+        self.spawn(
+            "kube-controller-manager",
+            &format!(
+                "{common} --flex-volume-plugin-dir=flex --disable-attach-detach-reconcile-sync \
+                 --pvclaimbinder-sync-period=1s \
+                 --controllers=statefulset,job,persistentvolume-binder,attachdetach"
+            ),
+        );
+    }
+
+    fn spawn(&mut self, name: &str, arguments: &str) {
+        let log = File::create(self.directory.join(format!("{name}.log"))).expect("a log");
+        let program = fs::canonicalize(tool(name)).expect("an installed binary");
+        let child = Command::new(program)
+            .args(arguments.split_whitespace())
+            .current_dir(&self.directory)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(log)
+            .spawn();
+        self.processes.insert(0, Helper(child.expect("a process")));
+    }
+
+    /// The arguments of `csi-driver` that connect it to this API server.
     pub fn arguments(&self) -> Vec<String> {
-        let account = self.account.display();
         vec![
-            format!("--kubernetes=http://127.0.0.1:{}", self.port),
-            format!("--kubernetes-account={account}"),
+            format!("--kubernetes=https://{}", self.proxy.address()),
+            format!("--kubernetes-account={}", self.directory.display()),
         ]
     }
 
-    /// Makes it answer nobody, or everybody again.
+    /// Closes and refuses the driver's connections, or accepts them again.
     pub fn set_away(&self, away: bool) {
-        self.away.store(away, Ordering::SeqCst);
+        self.proxy.set_away(away);
     }
 
-    /// Makes it take so long for each answer.
+    /// Delays each of the driver's requests.
     pub fn set_slow_ms(&self, slow_ms: u64) {
-        self.slow_ms.store(slow_ms, Ordering::SeqCst);
+        self.proxy.set_delay(Duration::from_millis(slow_ms));
     }
 
-    /// All objects of a kind (its plural).
-    pub fn all(&self, plural: &str) -> Vec<Value> {
-        let state = lock(&self.state);
-        let objects = state.objects.iter();
-        objects
-            .filter(|((kind, _), _)| kind == plural)
-            .map(|(_, object)| object.clone())
-            .collect()
+    /// All objects of a collection.
+    pub fn all(&self, collection: &str) -> Vec<Value> {
+        let list = self.request(Method::GET, &path(collection), "text/plain", String::new());
+        let items = list.and_then(|list| list["items"].as_array().cloned());
+        items.unwrap_or_default()
     }
 
-    /// Puts an object there, or in the place of the one that there is, as other parts of Kubernetes do.
-    pub fn put(&self, plural: &str, mut object: Value) {
-        let mut state = lock(&self.state);
-        let name = text(&object, "/metadata/name");
-        state.stamp(&mut object);
-        state.objects.insert((plural.to_owned(), name), object);
+    /// An object, if it exists.
+    pub fn get(&self, collection: &str, name: &str) -> Option<Value> {
+        let path = format!("{}/{name}", path(collection));
+        self.request(Method::GET, &path, "text/plain", String::new())
     }
 
-    /// Lets a pod's kubelet say something of it: a merge patch. Of one that is gone nothing is said.
-    pub fn report(&self, pod: &str, change: &Value) {
-        let mut state = lock(&self.state);
-        let key = ("pods".to_owned(), pod.to_owned());
-        if let Some(mut object) = state.objects.get(&key).cloned() {
-            merge(&mut object, change);
-            state.stamp(&mut object);
-            state.objects.insert(key, object);
+    /// Creates an object.
+    ///
+    /// # Panics
+    /// If it is refused.
+    pub fn create(&self, collection: &str, object: &Value) {
+        let (path, body) = (path(collection), object.to_string());
+        let created = self.request(Method::POST, &path, "application/json", body);
+        created.expect("an existing collection");
+    }
+
+    /// Creates an object from its YAML text.
+    ///
+    /// # Panics
+    /// If it is refused.
+    pub fn create_yaml(&self, collection: &str, document: &str) {
+        let (path, body) = (path(collection), document.to_owned());
+        let created = self.request(Method::POST, &path, "application/yaml", body);
+        created.expect("an existing collection");
+    }
+
+    /// Applies a merge patch to an object, or to `NAME/status`, if the object exists.
+    pub fn patch(&self, collection: &str, name: &str, change: &Value) {
+        let path = format!("{}/{name}", path(collection));
+        self.request(Method::PATCH, &path, MERGE_PATCH, change.to_string());
+    }
+
+    /// Deletes an object without a grace period, as kubelet does once a pod has stopped.
+    pub fn remove(&self, collection: &str, name: &str) {
+        let path = format!("{}/{name}?gracePeriodSeconds=0", path(collection));
+        self.request(Method::DELETE, &path, "application/json", String::new());
+    }
+
+    /// The response; `None` for 404.
+    fn request(&self, method: Method, path: &str, kind: &str, body: String) -> Option<Value> {
+        let response = self.send(method.clone(), path, kind, body);
+        match response.expect("a response") {
+            (200..300, text) => Some(serde_json::from_str(&text).expect("JSON")),
+            (404, _) => None,
+            (code, text) => panic!("{method} {path}: {code} {text}"),
         }
     }
 
-    /// Removes an object, whose end its kubelet has seen or somebody has forced.
-    pub fn remove(&self, plural: &str, name: &str) {
-        lock(&self.state).remove(plural, name);
+    fn send(
+        &self,
+        method: Method,
+        path: &str,
+        kind: &str,
+        body: String,
+    ) -> reqwest::Result<(u16, String)> {
+        let url = format!("https://{}{path}", self.address);
+        let request = self.client.request(method, url).bearer_auth(ADMIN_TOKEN);
+        self.runtime.block_on(async {
+            let response = request
+                .header("content-type", kind)
+                .body(body)
+                .send()
+                .await?;
+            Ok((response.status().as_u16(), response.text().await?))
+        })
     }
 }
 
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn text(object: &Value, pointer: &str) -> String {
-    let found = object.pointer(pointer).and_then(Value::as_str);
-    found.unwrap_or_default().to_owned()
-}
-
-/// RFC 7396.
-fn merge(target: &mut Value, change: &Value) {
-    let Some(change) = change.as_object() else {
-        target.clone_from(change);
-        return;
-    };
-    if !target.is_object() {
-        *target = json!({});
-    }
-    for (key, value) in change {
-        match value {
-            Value::Null => drop(target.as_object_mut().and_then(|t| t.remove(key))),
-            value => merge(&mut target[key], value),
-        }
-    }
-}
-
-fn serve(
-    stream: &TcpStream,
-    state: &Mutex<State>,
-    away: &AtomicBool,
-    slow_ms: &AtomicU64,
-) -> io::Result<()> {
-    let mut reader = BufReader::new(stream);
-    while let Some(request) = read(&mut reader)? {
-        if away.load(Ordering::SeqCst) {
-            return Ok(());
-        }
-        std::thread::sleep(Duration::from_millis(slow_ms.load(Ordering::SeqCst)));
-        let (code, answer) = match lock(state).answer(&request) {
-            Ok(answer) if request.method == "POST" => (201, answer),
-            Ok(answer) => (200, answer),
-            Err((code, reason, message)) => {
-                let status = json!({
-                    "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
-                    "message": message, "reason": reason, "code": code,
-                });
-                (code, status)
-            }
-        };
-        let body = answer.to_string();
-        let mut out = stream;
-        write!(
-            out,
-            "HTTP/1.1 {code} X\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
-            body.len()
-        )?;
-    }
-    Ok(())
-}
-
-fn read(reader: &mut BufReader<&TcpStream>) -> io::Result<Option<Request>> {
-    let mut first = String::new();
-    if reader.read_line(&mut first)? == 0 {
-        return Ok(None);
-    }
-    let mut headers = BTreeMap::new();
-    loop {
-        let mut line = String::new();
-        reader.read_line(&mut line)?;
-        let Some((name, value)) = line.trim_end().split_once(':') else {
-            break;
-        };
-        headers.insert(name.to_lowercase(), value.trim().to_owned());
-    }
-    let header = |name: &str| headers.get(name).cloned().unwrap_or_default();
-    let mut body = vec![0; header("content-length").parse().unwrap_or(0)];
-    reader.read_exact(&mut body)?;
-    let mut words = first.split(' ');
-    Ok(Some(Request {
-        method: words.next().unwrap_or_default().to_owned(),
-        path: words.next().unwrap_or_default().to_owned(),
-        kind: header("content-type"),
-        token: header("authorization"),
-        body,
-    }))
-}
-
-impl State {
-    /// Gives an object a new version, and what every one has.
-    fn stamp(&mut self, object: &mut Value) {
-        self.version += 1;
-        let version = self.version.to_string();
-        let meta = &mut object["metadata"];
-        meta["resourceVersion"] = json!(version);
-        if meta["uid"].is_null() {
-            meta["uid"] = json!(uuid::Uuid::new_v4().to_string());
-        }
-    }
-
-    /// Removes an object and what it owns.
-    fn remove(&mut self, plural: &str, name: &str) {
-        let key = (plural.to_owned(), name.to_owned());
-        let Some(gone) = self.objects.remove(&key) else {
+impl Drop for Kubernetes {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
             return;
-        };
-        let uid = &gone["metadata"]["uid"];
-        self.objects
-            .retain(|_, o| o["metadata"]["ownerReferences"][0]["uid"] != *uid);
-    }
-
-    fn answer(&mut self, request: &Request) -> Result<Value, Refusal> {
-        if request.token != format!("Bearer {TOKEN}") {
-            return Err((401, "Unauthorized", "who are you?".to_owned()));
         }
-        let (path, query) = request.path.split_once('?').unwrap_or((&request.path, ""));
-        let path = path.replace(&format!("/namespaces/{NAMESPACE}"), "");
-        let unknown = || (404, "NotFound", format!("{path} is not served"));
-        let (kind, name) = KINDS
-            .iter()
-            .find_map(|kind| {
-                let rest = path.strip_prefix(&format!("/{}/{}", kind.api, kind.plural))?;
-                let name = rest.strip_prefix('/').unwrap_or_default();
-                (rest.is_empty() || !name.is_empty()).then_some((kind, name))
-            })
-            .ok_or_else(unknown)?;
-        if !kind.verbs.contains(&request.method.as_str()) {
-            let message = format!("{} {path} is not allowed", request.method);
-            return Err((403, "Forbidden", message));
-        }
-        let body = serde_json::from_slice(&request.body).unwrap_or_default();
-        match request.method.as_str() {
-            "GET" if name.is_empty() => Ok(self.list(kind, query)),
-            "GET" => self.find(kind, name),
-            "POST" => self.create(kind, body),
-            "PATCH" if request.kind != "application/merge-patch+json" => {
-                Err((415, "UnsupportedMediaType", request.kind.clone()))
-            }
-            "PATCH" => self.patch(kind, name, &body),
-            _ => self.delete(kind, name, &body),
-        }
-    }
-
-    fn find(&self, kind: &Kind, name: &str) -> Result<Value, Refusal> {
-        let key = (kind.plural.to_owned(), name.to_owned());
-        let missing = || {
-            let message = format!("{} {name:?} not found", kind.plural);
-            (404, "NotFound", message)
-        };
-        self.objects.get(&key).cloned().ok_or_else(missing)
-    }
-
-    fn list(&self, kind: &Kind, query: &str) -> Value {
-        let wanted = query.strip_prefix("labelSelector=").unwrap_or_default();
-        let wanted: Vec<_> = wanted
-            .split(',')
-            .filter_map(|l| l.split_once('='))
-            .collect();
-        let has = |o: &Value| {
-            wanted
-                .iter()
-                .all(|(k, v)| o["metadata"]["labels"][k] == **v)
-        };
-        let objects = self.objects.iter().filter(|((k, _), _)| k == kind.plural);
-        let items: Vec<&Value> = objects.map(|(_, o)| o).filter(|o| has(o)).collect();
-        let version = self.version.to_string();
-        // As the real one: an empty list may be null.
-        let items = match items.is_empty() {
-            true => Value::Null,
-            false => json!(items),
-        };
-        json!({ "kind": format!("{}List", kind.name), "metadata": { "resourceVersion": version }, "items": items })
-    }
-
-    fn create(&mut self, kind: &Kind, mut object: Value) -> Result<Value, Refusal> {
-        let api = kind.api.split_once('/').map_or("", |(_, api)| api);
-        let name = text(&object, "/metadata/name");
-        let invalid = |why: &str| (422, "Invalid", format!("{} {name:?}: {why}", kind.name));
-        if object["kind"] != kind.name || object["apiVersion"] != api {
-            return Err((400, "BadRequest", format!("is no {api} {}", kind.name)));
-        }
-        if name.is_empty() || name.len() > 253 || !object["metadata"]["uid"].is_null() {
-            return Err(invalid("metadata"));
-        }
-        let labels = object["metadata"]["labels"].as_object();
-        if labels.is_some_and(|l| l.values().any(|v| v.as_str().is_none_or(|v| v.len() > 63))) {
-            return Err(invalid("labels"));
-        }
-        let key = (kind.plural.to_owned(), name.clone());
-        if self.objects.contains_key(&key) {
-            let message = format!("{} {name:?} already exists", kind.plural);
-            return Err((409, "AlreadyExists", message));
-        }
-        match kind.name {
-            "Service" if object["spec"]["ports"][0]["port"].is_u64() && name.len() <= 63 => {
-                let number = self.version % 250 + 1;
-                object["spec"]["clusterIP"] = json!(format!("10.96.0.{number}"));
-            }
-            "Pod" if object["spec"]["containers"][0]["image"].is_string() => {
-                object["status"] = json!({ "phase": "Pending" });
-            }
-            "EndpointSlice" if object["addressType"] == "IPv4" => {}
-            "Lease" if is_micro_time(&object["spec"]["renewTime"]) => {}
-            _ => return Err(invalid("spec")),
-        }
-        self.stamp(&mut object);
-        self.objects.insert(key, object.clone());
-        Ok(object)
-    }
-
-    fn patch(&mut self, kind: &Kind, name: &str, change: &Value) -> Result<Value, Refusal> {
-        let before = self.find(kind, name)?;
-        let version = &change["metadata"]["resourceVersion"];
-        if !version.is_null() && *version != before["metadata"]["resourceVersion"] {
-            return Err((409, "Conflict", "the object has been modified".to_owned()));
-        }
-        let mut after = before.clone();
-        merge(&mut after, change);
-        let fixed = [
-            "/metadata/name",
-            "/metadata/uid",
-            "/spec/clusterIP",
-            "/addressType",
-        ];
-        if let Some(path) = fixed.iter().find(|p| before.pointer(p) != after.pointer(p)) {
-            return Err((422, "Invalid", format!("{path} is immutable")));
-        }
-        if after != before {
-            self.stamp(&mut after);
-            let key = (kind.plural.to_owned(), name.to_owned());
-            self.objects.insert(key, after.clone());
-        }
-        Ok(after)
-    }
-
-    fn delete(&mut self, kind: &Kind, name: &str, options: &Value) -> Result<Value, Refusal> {
-        let mut object = self.find(kind, name)?;
-        let meta = &object["metadata"];
-        for field in ["uid", "resourceVersion"] {
-            let wanted = &options["preconditions"][field];
-            if !wanted.is_null() && *wanted != meta[field] {
-                return Err((409, "Conflict", format!("precondition failed: {field}")));
+        for name in [
+            "etcd",
+            "kube-apiserver",
+            "kube-controller-manager",
+            "kube-scheduler",
+        ] {
+            if let Ok(log) = fs::read_to_string(self.directory.join(format!("{name}.log"))) {
+                let lines: Vec<_> = log.lines().collect();
+                eprintln!(
+                    "--- {name}\n{}",
+                    lines[lines.len().saturating_sub(15)..].join("\n")
+                );
             }
         }
-        if kind.name == "Pod" && options["gracePeriodSeconds"] != 0 {
-            if meta["deletionTimestamp"].is_null() {
-                object["metadata"]["deletionTimestamp"] = json!("2026-12-19T18:00:00Z");
-                self.stamp(&mut object);
-                let key = (kind.plural.to_owned(), name.to_owned());
-                self.objects.insert(key, object.clone());
-            }
-            return Ok(object);
-        }
-        self.remove(kind.plural, name);
-        Ok(json!({ "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success" }))
     }
-}
-
-/// As Go reads it: exactly six digits behind the seconds.
-fn is_micro_time(value: &Value) -> bool {
-    let text = value.as_str().unwrap_or_default();
-    text.len() == "2026-12-19T18:00:00.000000Z".len() && text.ends_with('Z')
 }

@@ -20,7 +20,9 @@ use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
 use super::answers::{Answers, Asked, Life};
-use super::{LIMIT, PASSING, argument, driver, ground, pod_address, publish, report_running, wish};
+use super::{
+    LIMIT, PASSING, argument, driver, ground, pod_address, prepare, publish, report_running, wish,
+};
 
 /// Volumes that are asked for at a time.
 const AT_ONCE: usize = 32;
@@ -161,6 +163,7 @@ async fn use_one(mut controller: ControllerClient<Channel>, volume: String) {
 #[test]
 fn one_controller_looks_after_hundreds_of_shares() {
     let count = usize::try_from(times("ASHLAR_SHARES", 20, 200)).unwrap();
+    let Some(_network) = prepare() else { return };
     let (cluster, api) = ground();
     let csi = driver(&cluster, &api, "csi");
     let runtime = Runtime::new().unwrap();
