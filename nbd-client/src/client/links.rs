@@ -8,7 +8,7 @@
 //! | Connecting | connected: Greeting, or Securing if the disk's address asks for TLS; failure, time-out: Idle |
 //! | Securing | the daemon is who it should be: Greeting; failure, time-out: Idle |
 //! | Greeting | Hello answered: Up; failure, time-out: Idle |
-//! | Up | failure, no answer to a ticket: Idle |
+//! | Up | failure, neither an answer to a ticket nor progress: Idle |
 //!
 //! A disk whose daemon runs on this machine is reached over its unix socket, if there is one: that costs a
 //! fraction of the loopback's TCP. Hello proves that it is the right disk, as always. TLS is in `tls`.
@@ -18,6 +18,7 @@
 //!   no user any more and connects again when it wants to.
 //! - Only volumes that use a link get its replies.
 
+mod progress;
 mod tickets;
 mod tls;
 
@@ -89,6 +90,11 @@ struct Link {
     admitted: BTreeMap<usize, Epoch>,
     /// Requests without an answer.
     outstanding: u64,
+    /// Replies received, and their bytes.
+    replies: u64,
+    reply_bytes: u64,
+    sample: Option<progress::Sample>,
+    /// The last reply or progress.
     last_heard: Time,
     /// Why nothing but a change of settings will help.
     misfit: Option<Misfit>,
@@ -100,6 +106,8 @@ pub(super) enum LinkOutput {
     Up(usize, DiskId),
     /// Tell a volume's engine that the disk is not reached.
     Down(usize, DiskId),
+    /// Tell a volume's engine that the congested link still moves data.
+    Progress(usize, DiskId),
     /// A disk takes a volume's ticket for too old.
     Outdated(usize),
     /// Look up a host name; answer with [`Links::resolved`].
@@ -123,6 +131,8 @@ pub(super) struct Links {
     by_conn: BTreeMap<ConnId, DiskId>,
     /// Time limits of links that are neither idle nor up.
     timers: BTreeMap<DiskId, Time>,
+    /// When busy links are next sampled for progress.
+    sample_at: Option<Time>,
     /// That of the last request: room for the next one's.
     head: BytesMut,
     pub output: Vec<LinkOutput>,
@@ -152,6 +162,7 @@ impl Links {
             links: BTreeMap::new(),
             by_conn: BTreeMap::new(),
             timers: BTreeMap::new(),
+            sample_at: None,
             head: BytesMut::new(),
             output: Vec::new(),
         }
@@ -168,7 +179,7 @@ impl Links {
 
     /// Earliest time limit.
     pub fn next_deadline(&self) -> Option<Time> {
-        self.timers.values().min().copied()
+        self.timers.values().chain(&self.sample_at).min().copied()
     }
 
     /// Whether a disk's link is up.
@@ -201,6 +212,9 @@ impl Links {
             asked: BTreeMap::new(),
             admitted: BTreeMap::new(),
             outstanding: 0,
+            replies: 0,
+            reply_bytes: 0,
+            sample: None,
             last_heard: now,
             misfit: None,
         });
@@ -347,6 +361,7 @@ impl Links {
         link.not_before = now.after(link.backoff);
         link.backoff = (link.backoff * 2).min(BACKOFF_MAX);
         link.outstanding = 0;
+        link.sample = None;
         link.challenge = None;
         link.asked.clear();
         link.admitted.clear();
@@ -385,6 +400,7 @@ impl Links {
 
     /// Time limits.
     pub fn tick(&mut self, now: Time, reactor: &mut Reactor) {
+        self.sample_progress(now, reactor);
         while let Some((&disk, _)) = self.timers.iter().find(|(_, at)| **at <= now) {
             self.timers.remove(&disk);
             match self.links.get(&disk).map(|l| l.state) {
@@ -424,8 +440,10 @@ impl Links {
         if let Some(link) = self.links.get_mut(&disk)
             && let State::Up(conn) = link.state
         {
-            link.outstanding += 1;
+            // A confirmation has no reply.
+            link.outstanding += u64::from(!matches!(request.body, RequestBody::Confirm(_)));
             put(reactor, conn, &mut self.head, request);
+            self.watch_progress(reactor);
         }
     }
 
@@ -446,6 +464,7 @@ impl Links {
                 reactor.reserve(conn, length.total);
                 return None;
             }
+            let available = input.len();
             let reply = match wire::decode(input, Direction::Replies) {
                 Ok(Some(Decoded::Reply(reply))) => reply,
                 Ok(Some(Decoded::Request(_)) | None) => return None,
@@ -456,6 +475,8 @@ impl Links {
             };
             let link = self.links.get_mut(&disk)?;
             link.last_heard = now;
+            link.replies += 1;
+            link.reply_bytes += (available - input.len()) as u64;
             if let State::Greeting(_) = link.state {
                 self.greeted(now, reactor, conn, disk, &reply);
                 continue;

@@ -251,6 +251,10 @@ impl Worker {
                     self.pending
                         .push_back((at, SessionEvent::ReplicaDown { disk }));
                 }
+                LinkOutput::Progress(at, disk) => {
+                    self.pending
+                        .push_back((at, SessionEvent::ReplicaProgress { disk }));
+                }
                 LinkOutput::Outdated(at) => {
                     let export = self.exports[at].as_ref();
                     let index = export.map(|export| export.index);
@@ -441,6 +445,8 @@ impl Worker {
     fn tick(&mut self, now: Time) {
         self.links.tick(now, &mut self.reactor);
         self.take_link_output();
+        // Progress of links postpones the timeouts that are judged below.
+        self.deliver_pending(now);
         self.close_silent_sharers(now);
         while let Some(&(due, at)) = self.timers.first()
             && due <= now
@@ -454,15 +460,19 @@ impl Worker {
         }
     }
 
+    fn deliver_pending(&mut self, now: Time) {
+        while let Some((at, event)) = self.pending.pop_front() {
+            if let Some(export) = &mut self.exports[at] {
+                export.step(now, event);
+            }
+            self.touch(at);
+        }
+    }
+
     /// Carries out commands and delivers what they cause until nothing is left; then sends.
     fn settle(&mut self, now: Time) {
         loop {
-            while let Some((at, event)) = self.pending.pop_front() {
-                if let Some(export) = &mut self.exports[at] {
-                    export.step(now, event);
-                }
-                self.touch(at);
-            }
+            self.deliver_pending(now);
             let Some(at) = self.touched.pop() else { break };
             self.settle_one(now, at);
             self.take_link_output();

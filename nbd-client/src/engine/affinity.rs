@@ -5,11 +5,13 @@
 //! - The same node before the same zone before all others; among equals the chunk decides, so that they share the work.
 //! - A rebuild reads from the replica on this node only if there is no other: its data do not pass this client, whose users read there.
 //!   Among the others volume and group decide: what was on a disk that is lost is read from all disks that have it, and not from one.
-//! - A farther replica is preferred only if reads of the near ones take more than [`QUICK`] and [`SLOWER_BY`] times as long. One read of
-//!   [`PROBE_EVERY`] goes the other way then, so that both are known and the near one is taken again when it has recovered.
+//! - A replica is slow if its reads take more than [`QUICK`] and over [`SLOWER_BY`] times as long
+//!   as another's. It gets only probes, which take a twentieth of the time at most, until it has
+//!   recovered.
 
 use std::time::Duration;
 
+use ashlar_platform::clock::Time;
 use ashlar_proto::ids::NodeId;
 use ashlar_proto::volume::DiskEndpoint;
 
@@ -20,8 +22,10 @@ use super::slots::PeerSet;
 const QUICK: Duration = Duration::from_millis(5);
 /// So many times as long is slower by far.
 const SLOWER_BY: u32 = 4;
-/// One read of so many looks how the others fare.
-const PROBE_EVERY: u32 = 16;
+/// Shortest time between two probes of a replica.
+const PROBE_PAUSE_MIN: Duration = Duration::from_secs(1);
+/// Time between two probes of a replica, as a multiple of its read latency.
+const PROBE_PAUSE_FACTOR: u32 = 20;
 /// Weight of what was known before a read, against one.
 const MEMORY: u32 = 7;
 
@@ -45,69 +49,95 @@ impl Distance {
     }
 }
 
-/// How long reads of a replica take, on average.
+/// The read latency of a replica.
 #[derive(Clone, Copy, Default, Debug)]
-pub(super) struct Pace(Option<Duration>);
-
-impl Pace {
-    pub(super) fn note(&mut self, took: Duration) {
-        self.0 = Some(match self.0 {
-            None => took,
-            Some(before) => (before * MEMORY + took) / (MEMORY + 1),
-        });
-    }
+pub(super) struct ReadLatency {
+    /// Moving average; `None` before the first response.
+    average: Option<Duration>,
+    last_read: Option<Time>,
+    /// The average is outdated, and a read is in flight to replace it.
+    is_probing: bool,
 }
 
-/// Whether a read goes to a farther replica; `turn` counts reads.
-fn goes_far(near: Option<Duration>, far: Option<Duration>, turn: u32) -> bool {
-    if near.is_none_or(|near| near <= QUICK) {
-        return false;
+impl ReadLatency {
+    pub(super) fn record(&mut self, took: Duration) {
+        let is_probe = std::mem::take(&mut self.is_probing);
+        self.average = Some(match self.average {
+            // One fast probe ends the avoidance; one slow read after a pause does not start it.
+            Some(before) if is_probe && took < before => took,
+            Some(before) => (before * MEMORY + took) / (MEMORY + 1),
+            None => took,
+        });
     }
-    let probes = turn.is_multiple_of(PROBE_EVERY);
-    let slower = near
-        .zip(far)
-        .is_some_and(|(near, far)| near > far * SLOWER_BY);
-    slower != probes
+
+    fn is_quick(&self) -> bool {
+        self.average.is_none_or(|average| average <= QUICK)
+    }
+
+    fn is_probe_due(&self, now: Time) -> bool {
+        let pause = self.average.unwrap_or_default() * PROBE_PAUSE_FACTOR;
+        let pause = pause.max(PROBE_PAUSE_MIN);
+        self.last_read.is_none_or(|at| now.since(at) >= pause)
+    }
 }
 
 impl Session {
-    /// The replica to read from, of those that were not tried.
+    /// The replica to ask, of those that were not tried: the nearest that is not slow.
     pub(super) fn choose_source(&self, g: usize, chunk: u32, tried: PeerSet) -> Option<u8> {
+        self.nearest(self.without_slow(self.readable(g, tried)), chunk)
+    }
+
+    /// As [`Self::choose_source`], for a read whose latency is recorded. Unless the nearest replica
+    /// is quick, the read may probe a replica whose latency is unknown or outdated.
+    pub(super) fn choose_read_source(
+        &mut self,
+        g: usize,
+        chunk: u32,
+        tried: PeerSet,
+    ) -> Option<u8> {
+        let (now, readable) = (self.now, self.readable(g, tried));
+        let latency = |peer: u8| &self.peers[peer as usize].read_latency;
+        let mut source = self.nearest(readable, chunk)?;
+        if !latency(source).is_quick() {
+            let due = readable.iter().filter(|p| latency(*p).is_probe_due(now));
+            let probed = self.nearest(due.collect(), chunk);
+            source = probed.or_else(|| self.nearest(self.without_slow(readable), chunk))?;
+        }
+        let latency = &mut self.peers[source as usize].read_latency;
+        latency.is_probing |= latency.is_probe_due(now);
+        latency.last_read = Some(now);
+        Some(source)
+    }
+
+    /// The in-sync replicas of a group that can serve a read now.
+    fn readable(&self, g: usize, tried: PeerSet) -> PeerSet {
         let group = &self.groups[g];
         if group.recovering || group.reconcile.is_some() {
-            return None;
+            return PeerSet::EMPTY;
         }
-        let (mut near, mut far) = (PeerSet::EMPTY, PeerSet::EMPTY);
-        let mut nearest = Distance::Far;
-        for peer in group.in_sync.without(tried).iter() {
-            let known = &self.peers[peer as usize];
-            if !self.usable(peer) || known.failed {
-                continue;
-            }
-            if known.distance < nearest {
-                nearest = known.distance;
-                far = far.union(near);
-                near = PeerSet::EMPTY;
-            }
-            if known.distance == nearest {
-                near.insert(peer);
-            } else {
-                far.insert(peer);
-            }
-        }
-        if near.is_empty() {
-            return None;
-        }
-        let pace = |set: PeerSet| {
-            let paces = set.iter().map(|p| self.peers[p as usize].pace.0);
-            paces.flatten().min()
+        let peers = group.in_sync.without(tried).iter();
+        let readable = peers.filter(|p| self.usable(*p) && !self.peers[*p as usize].failed);
+        readable.collect()
+    }
+
+    /// Never removes all of the peers: the fastest one is not slow.
+    fn without_slow(&self, peers: PeerSet) -> PeerSet {
+        let average = |peer: u8| self.peers[peer as usize].read_latency.average;
+        let Some(fastest) = peers.iter().filter_map(average).min() else {
+            return peers;
         };
-        let sources = match !far.is_empty() && goes_far(pace(near), pace(far), self.read_turn) {
-            true => far,
-            false => near,
-        };
+        let limit = QUICK.max(fastest * SLOWER_BY);
+        let is_fast = |peer: &u8| average(*peer).is_none_or(|average| average <= limit);
+        peers.iter().filter(is_fast).collect()
+    }
+
+    /// The nearest of the peers. Among equals the chunk decides.
+    fn nearest(&self, peers: PeerSet, chunk: u32) -> Option<u8> {
+        let distance = |peer: u8| self.peers[peer as usize].distance;
+        let least = peers.iter().map(distance).min()?;
+        let nearest: PeerSet = peers.iter().filter(|p| distance(*p) == least).collect();
         let spread = chunk as usize / self.groups.len();
-        sources.nth(spread % sources.len())
+        nearest.nth(spread % nearest.len())
     }
 
     /// The replica that the target of a rebuild pulls from; a `silent` one only if no other is in sync. One that is away for a moment is soon
@@ -132,32 +162,6 @@ impl Session {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// Reads of so many that go far, when near and far ones take so long (ms).
-    fn share(near: &mut Pace, far: &mut Pace, times: (u64, u64), reads: u32) -> u32 {
-        let mut count = 0;
-        for turn in 0..reads {
-            if goes_far(near.0, far.0, turn) {
-                far.note(Duration::from_millis(times.1));
-                count += 1;
-            } else {
-                near.note(Duration::from_millis(times.0));
-            }
-        }
-        count
-    }
-
-    #[test]
-    fn a_near_replica_is_left_only_while_it_is_slower_by_far() {
-        let (mut near, mut far) = Default::default();
-        assert_eq!(share(&mut near, &mut far, (4, 1), 1000), 0, "quick enough");
-        assert!(share(&mut near, &mut far, (100, 1), 1000) > 900);
-        let after = share(&mut near, &mut far, (1, 1), 1000);
-        assert!(after < 600, "{after} reads until it is trusted again");
-        assert_eq!(share(&mut near, &mut far, (1, 1), 1000), 0);
-        // Both are slow: the near one, but for a look at the other now and then.
-        assert!(share(&mut near, &mut far, (30, 20), 1600) <= 110);
-    }
 
     #[test]
     fn the_same_node_is_nearer_than_the_same_zone() {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use ashlar_platform::clock::Time;
 pub use ashlar_platform::planted::PlantedBug;
+use ashlar_proto::floor::Floor;
 use ashlar_proto::ids::{
     ClientId, DiskId, Epoch, GroupIndex, Incarnation, NodeId, ReplicaState, RequestId,
     SnapshotNumber, VolumeId,
@@ -23,7 +24,8 @@ use smallvec::SmallVec;
 pub const LEASE: Duration = Duration::from_secs(2);
 /// Part of the lease that a holder does not use, for clocks that run at different speeds.
 pub const LEASE_DRIFT_MARGIN: Duration = Duration::from_millis(200);
-/// A replica that answers nothing for this long while a request is outstanding has failed.
+/// A replica has failed after this long with a request outstanding and neither a response nor
+/// [progress](SessionEvent::ReplicaProgress).
 pub const ANSWER_TIMEOUT: Duration = Duration::from_millis(1200);
 /// See [`SessionConfig::scrub_bytes_per_second`].
 pub const SCRUB_BYTES_PER_SECOND: u64 = 128 * 1024 * 1024;
@@ -45,6 +47,8 @@ pub struct SessionConfig {
     pub lease: Duration,
     /// See [`LEASE_DRIFT_MARGIN`].
     pub lease_drift_margin: Duration,
+    /// How often the floor follows the flushed writes (R12).
+    pub floor_interval: Duration,
     /// See [`ANSWER_TIMEOUT`].
     pub answer_timeout: Duration,
     /// Client requests are refused admission ([`Session::accepting`](super::Session::accepting))
@@ -80,6 +84,7 @@ impl SessionConfig {
             node: NodeId::NIL,
             session_number: 0,
             lease: LEASE,
+            floor_interval: Duration::from_secs(60),
             lease_drift_margin: LEASE_DRIFT_MARGIN,
             answer_timeout: ANSWER_TIMEOUT,
             in_flight_bytes_max: 16 * 1024 * 1024,
@@ -119,6 +124,12 @@ pub enum SessionEvent {
     },
     /// The connection failed, or could not be made. Requests outstanding on it get no answer.
     ReplicaDown {
+        /// The disk.
+        disk: DiskId,
+    },
+    /// The connection is congested and still moves data, so outstanding requests may be waiting
+    /// in its queue. This postpones their timeouts. It does not renew the lease (R6).
+    ReplicaProgress {
         /// The disk.
         disk: DiskId,
     },
@@ -348,6 +359,13 @@ pub enum MetadataRequest {
         epoch: Epoch,
         /// Drained and flushed everywhere.
         clean: bool,
+    },
+    /// RaiseFloor (R12): answered by `ConfigChanged`, with the new floor or a newer epoch.
+    RaiseFloor {
+        /// Must be the volume's current epoch.
+        epoch: Epoch,
+        /// The new floor.
+        floor: Floor,
     },
     /// GetVolume (linearizable): answered by `ConfigChanged` or `Deleted`.
     Refresh,

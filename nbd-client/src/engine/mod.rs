@@ -1,4 +1,4 @@
-//! The volume session engine: rules R0-R11 of the replication protocol, sans-IO and synchronous.
+//! The volume session engine: rules R0-R12 of the replication protocol, sans-IO and synchronous.
 //!
 //! One [`Session`] is the holder (PacificA's primary) of one volume. It takes events with the time and
 //! appends commands; it knows no socket, no thread, no clock. Production and simulation run this code.
@@ -14,16 +14,18 @@
 //! | `scrub`, `scrub_compare` | R8 scrub |
 //! | `reader` | R10 readers: a session that only reads |
 //! | `absence` | R11 clients that are away |
-//! | `replica`, `deadlines` | links, timeouts, members of groups |
+//! | `replica`, `deadlines`, `congestion` | links, timeouts, members of groups, send windows |
 //! | `sharing` | W1-W12: a client that uses the volume together with others; it owns a session while it holds it |
 
 mod absence;
 mod affinity;
 mod api;
 mod configure;
+mod congestion;
 mod damage;
 mod deadlines;
 mod exclude;
+mod floor;
 mod flush;
 #[cfg(debug_assertions)]
 mod invariants;

@@ -125,10 +125,9 @@ impl Session {
             return true;
         };
         let (range, g, tried) = (slot.range, slot.group as usize, slot.tried);
-        let Some(peer) = self.choose_source(g, range.chunk.0, tried) else {
+        let Some(peer) = self.choose_read_source(g, range.chunk.0, tried) else {
             return false;
         };
-        self.read_turn = self.read_turn.wrapping_add(1);
         if let Some(slot) = self.reads.get_mut(key) {
             slot.peer = Some(peer);
         }

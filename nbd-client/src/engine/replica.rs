@@ -9,6 +9,8 @@
 //! - A peer that answers nothing for `answer_timeout` while a request is outstanding has failed; it is
 //!   asked with a ping in good time, so that a slow request alone does not exclude it before
 //!   [`REQUEST_TIMEOUT`]. What a scrub asks, or block status, excludes no peer that lives, however long it takes.
+//! - Both timeouts restart when a congested link reports progress, but no request waits longer
+//!   than [`CONGESTED_REQUEST_TIMEOUT`].
 //!
 //! Longer than 600 lines: a link, its queue of requests and what becomes of them are one thing.
 
@@ -22,8 +24,10 @@ use ashlar_proto::volume::VolumeView;
 use ashlar_proto::wire::{Cursor, FenceReply, Request, RequestBody};
 use smallvec::SmallVec;
 
-use super::affinity::{Distance, Pace};
+use super::affinity::{Distance, ReadLatency};
 use super::api::{PlantedBug, SessionCommand};
+use super::congestion::{SendWindow, payload_bytes};
+use super::floor::Expected;
 use super::reader::Role;
 use super::rebuild::Target;
 use super::reconcile::Reconcile;
@@ -33,6 +37,8 @@ use super::trims::TrimRoom;
 
 /// A request that a living peer does not answer for this long fails the peer.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
+/// The longest that progress of a congested link keeps a request from timing out.
+const CONGESTED_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// First pause before connecting again; doubles up to [`RECONNECT_MAX`].
 const RECONNECT_MIN: Duration = Duration::from_millis(50);
 /// Longest pause before connecting again.
@@ -61,7 +67,8 @@ pub(super) struct Peer {
     pub(super) disk: DiskId,
     pub(super) address: String,
     pub(super) distance: Distance,
-    pub(super) pace: Pace,
+    pub(super) read_latency: ReadLatency,
+    window: SendWindow,
     pub(super) link: Link,
     backoff: Duration,
     /// Trusted life of the store; 0: none yet.
@@ -89,12 +96,16 @@ pub(super) struct Peer {
     pub(super) suspect: bool,
     pub(super) written: bool,
     pub(super) watermark: Version,
+    /// R12: what it must still have when it is probed.
+    pub(super) expected: Expected,
     /// Newest configuration that it has made durable, and the one on its way.
     pub(super) configured: Epoch,
     pub(super) configuring: Epoch,
     /// R6: until when its last answers vouch for the lease.
     pub(super) lease_until: Time,
-    last_answer: Time,
+    /// Its last response, or the last progress of its link.
+    last_heard: Time,
+    last_progress: Time,
     pub(super) ping_outstanding: bool,
     /// Requests in order of sending; answered ones are dropped lazily from the front.
     queue: VecDeque<(Key, Time)>,
@@ -180,6 +191,9 @@ pub(super) enum Purpose {
     Flush {
         number: u64,
     },
+    Seal {
+        watermark: Version,
+    },
     PreFlush {
         number: u64,
     },
@@ -244,6 +258,8 @@ pub(super) enum Purpose {
 pub(super) struct Outstanding {
     pub(super) peer: u8,
     pub(super) sent: Time,
+    /// Its share of the send window.
+    bytes: u32,
     pub(super) purpose: Purpose,
 }
 
@@ -341,6 +357,8 @@ impl Session {
         // It may not have heard that its damage is accepted.
         peer.accepted = Epoch(0);
         peer.lease_until = Time(0);
+        peer.window = SendWindow::default();
+        self.congested.remove(index);
         let queue = std::mem::take(&mut peer.queue);
         for (key, _) in queue {
             if let Some(gone) = self.requests.remove(key) {
@@ -357,8 +375,14 @@ impl Session {
             return;
         }
         self.peers[index].link = Link::Probing;
-        self.peers[index].last_answer = self.now;
+        self.peers[index].last_heard = self.now;
         self.probe(index as u8);
+    }
+
+    pub(super) fn on_replica_progress(&mut self, disk: DiskId) {
+        if let Some(peer) = self.peers.iter_mut().find(|p| p.disk == disk) {
+            (peer.last_heard, peer.last_progress) = (self.now, self.now);
+        }
     }
 
     /// Probes a peer again whose probe was refused by a newer fence, or put off.
@@ -459,7 +483,14 @@ impl Session {
         peer.blocked = false;
         if in_sync || target {
             let may_be_new = opening && first_open && !peer.fenced;
-            peer.damaged = reply.damaged || !(reply.existed || may_be_new);
+            let rolled_back = peer
+                .expected
+                .is_missed_by(&reply, peer.incarnation == actual);
+            if rolled_back && !peer.lost {
+                tracing::error!(volume = %self.config.volume, disk = %peer.disk, watermark = ?reply.watermark,
+                    "replica went back in time and is not used; was its disk or node restored from an image?");
+            }
+            peer.damaged = reply.damaged || rolled_back || !(reply.existed || may_be_new);
             // What a reader reads was flushed everywhere: a store that lost what was not has it still (R10).
             let reads = self.role == Role::Reader;
             let trusts = planted(PlantedBug::TrustAnyLife);
@@ -473,6 +504,9 @@ impl Session {
             peer.damaged = false;
         }
         let renewed = !peer.incarnation_is(actual);
+        if renewed {
+            peer.expected.applied = Version::ZERO;
+        }
         if !peer.lost {
             // While opening, a store that changed its life since its first Fence is reconciled like any.
             peer.incarnation = actual;
@@ -538,6 +572,7 @@ impl Session {
             Purpose::Ping => self.peers[peer as usize].ping_outstanding = false,
             Purpose::Configure { .. } => self.peers[peer as usize].configuring = Epoch(0),
             Purpose::Flush { number } => self.flush_void(peer, number),
+            Purpose::Seal { watermark } => self.on_sealed(peer, watermark, false),
             Purpose::PreFlush { number } => self.preflush_void(peer, number),
             Purpose::Collect { .. }
             | Purpose::ReconcileRead { .. }
@@ -562,12 +597,18 @@ impl Session {
 
     /// Sends one request; the caller has checked `usable` (or probes).
     pub(super) fn send(&mut self, index: u8, purpose: Purpose, body: RequestBody) {
-        let sent = self.now;
+        if matches!(purpose, Purpose::Probe) {
+            self.expect_floor(index);
+        }
+        let (sent, bytes) = (self.now, payload_bytes(&body));
         let key = self.requests.insert(Outstanding {
             peer: index,
             sent,
+            bytes,
             purpose,
         });
+        self.peers[index as usize].window.sent(sent, bytes);
+        self.update_congested(index);
         let peer = &mut self.peers[index as usize];
         peer.queue.push_back((key, sent));
         let unchecked = matches!(body, RequestBody::Fence(_));
@@ -595,9 +636,20 @@ impl Session {
             return None;
         }
         let outstanding = self.requests.remove(key)?;
-        self.peers[index as usize].last_answer = self.now;
+        let peer = &mut self.peers[index as usize];
+        peer.last_heard = self.now;
+        peer.window.completed(self.now, outstanding.bytes);
+        self.update_congested(index);
         self.drop_answered(index);
         Some(outstanding)
+    }
+
+    fn update_congested(&mut self, index: u8) {
+        if self.peers[index as usize].window.is_full() {
+            self.congested.insert(index);
+        } else {
+            self.congested.remove(index);
+        }
     }
 
     /// So that the oldest request to a peer that has no answer comes first.
@@ -643,13 +695,13 @@ impl Session {
             let Some((key, oldest)) = peer.queue.front().copied() else {
                 continue;
             };
-            let silent = self.now.since(peer.last_answer.max(oldest));
-            let age = self.now.since(oldest);
+            let silent = self.now.since(peer.last_heard.max(oldest));
+            let is_overdue = self.now >= peer.request_deadline(oldest);
             let lives = silent < self.config.answer_timeout;
-            if lives && age >= REQUEST_TIMEOUT && self.give_up_question(index, key) {
+            if lives && is_overdue && self.give_up_question(index, key) {
                 continue;
             }
-            if !lives || age >= REQUEST_TIMEOUT {
+            if !lives || is_overdue {
                 self.hang_up(index);
                 self.mark_failed(index);
                 // It is soon back, and as before: an opener, which is patient with those that it does not reach, would ask it for ever.
@@ -692,7 +744,7 @@ impl Session {
                 add(peer.busy_until);
             }
             if let Some((_, oldest)) = peer.queue.front() {
-                let base = peer.last_answer.max(*oldest);
+                let base = peer.last_heard.max(*oldest);
                 let timeout = self.config.answer_timeout;
                 let can_ping = peer.link == Link::Up
                     && peer.busy_until == Time(0)
@@ -700,7 +752,7 @@ impl Session {
                     && !peer.lost
                     && !peer.blocked;
                 add(base.after(if can_ping { timeout / 3 } else { timeout }));
-                add(oldest.after(REQUEST_TIMEOUT));
+                add(peer.request_deadline(*oldest));
             }
         }
         deadline
@@ -741,7 +793,8 @@ impl Peer {
             disk,
             address: String::new(),
             distance: Distance::Far,
-            pace: Pace::default(),
+            read_latency: ReadLatency::default(),
+            window: SendWindow::default(),
             link: Link::Down { retry_at: now },
             backoff: RECONNECT_MIN,
             incarnation: Incarnation(0),
@@ -759,13 +812,21 @@ impl Peer {
             suspect: false,
             written: false,
             watermark: Version::ZERO,
+            expected: Expected::default(),
             configured: Epoch(0),
             configuring: Epoch(0),
             lease_until: Time(0),
-            last_answer: Time(0),
+            last_heard: Time(0),
+            last_progress: Time(0),
             ping_outstanding: false,
             queue: VecDeque::new(),
         }
+    }
+
+    /// When a request that was sent at `sent` times out.
+    fn request_deadline(&self, sent: Time) -> Time {
+        let deadline = sent.max(self.last_progress).after(REQUEST_TIMEOUT);
+        deadline.min(sent.after(CONGESTED_REQUEST_TIMEOUT))
     }
 
     /// It is there, and may lack what was not flushed.

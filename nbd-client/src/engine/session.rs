@@ -18,6 +18,7 @@ use super::api::{
     SessionStats, StopReason,
 };
 use super::exclude::{Change, Hearing};
+use super::floor::Sealing;
 use super::flush::{FlushRun, FlushWaiter, Rhythm};
 use super::op::Op;
 use super::read::ReadSlot;
@@ -25,7 +26,7 @@ use super::reader::{Confirmation, Role};
 use super::replica::{Group, Outstanding, Peer, Purpose};
 use super::rmw::{Queues, Rmw};
 use super::scrub::Scrub;
-use super::slots::{Key, Slab, Window};
+use super::slots::{Key, PeerSet, Slab, Window};
 use super::switch::Switch;
 use super::trims::Zeroing;
 use super::write::{Retained, WriteSlot};
@@ -101,8 +102,8 @@ pub struct Session {
     pub(super) peers: Vec<Peer>,
     pub(super) groups: Vec<Group>,
     pub(super) memberships: u32,
-    /// Counts reads that were sent.
-    pub(super) read_turn: u32,
+    /// Peers whose send window is full.
+    pub(super) congested: PeerSet,
     pub(super) requests: Slab<Outstanding>,
     pub(super) request_id_base: RequestIds,
     // Opening and closing.
@@ -153,6 +154,7 @@ pub struct Session {
     /// Reads that were answered before anything that is retained.
     pub(super) reads_before: u64,
     pub(super) reconciles: u64,
+    pub(super) sealing: Sealing,
     // Scrub.
     pub(super) scrub: Option<Box<Scrub>>,
     /// Blocks on their way back to a replica, or read for that.
@@ -190,7 +192,7 @@ impl Session {
             peers: Vec::new(),
             groups: Vec::new(),
             memberships: 0,
-            read_turn: 0,
+            congested: PeerSet::EMPTY,
             requests: Slab::new(),
             request_id_base,
             opened_at: now,
@@ -229,6 +231,7 @@ impl Session {
             loss_told: false,
             reads_before: 0,
             reconciles: 0,
+            sealing: Sealing::new(now),
             scrub: None,
             restores: 0,
             restore_floor: None,
@@ -274,6 +277,7 @@ impl Session {
             SessionEvent::Client(request) => self.on_client(request),
             SessionEvent::ReplicaUp { disk } => self.on_replica_up(disk),
             SessionEvent::ReplicaDown { disk } => self.on_replica_down(disk),
+            SessionEvent::ReplicaProgress { disk } => self.on_replica_progress(disk),
             SessionEvent::Reply { disk, reply } => self.on_reply(disk, reply),
             SessionEvent::Granted {
                 view,
@@ -323,7 +327,7 @@ impl Session {
         // Rebuilds wait for writes of older epochs; closing waits for everything.
         let rebuilding = self.groups.iter().any(|g| !g.targets.is_empty());
         let drains = self.phase == Phase::Draining || self.switch.holds();
-        self.pump |= rebuilding || drains;
+        self.pump |= rebuilding || drains || self.sealing.awaits_writes();
     }
 
     fn run_pumps(&mut self) {
@@ -342,6 +346,7 @@ impl Session {
         self.zeroes_pump();
         self.status_pump();
         self.switch_pump();
+        self.floor_pump();
         self.scrub_pump();
         self.closing_pump();
         if std::mem::take(&mut self.settled) {
@@ -363,7 +368,7 @@ impl Session {
         let peer = &mut self.peers[index as usize];
         peer.actual = reply.incarnation;
         if matches!(outstanding.purpose, Purpose::Read { .. }) {
-            peer.pace.note(self.now.since(outstanding.sent));
+            peer.read_latency.record(self.now.since(outstanding.sent));
         }
         match reply.result {
             Ok(body) => {
@@ -404,6 +409,9 @@ impl Session {
             (Purpose::Probe, ReplyBody::Fence(reply)) => self.on_probe(peer, actual, reply),
             (Purpose::Configure { epoch }, ReplyBody::Configure) => self.on_configured(peer, epoch),
             (Purpose::Flush { number }, ReplyBody::Flush) => self.on_flushed(peer, number),
+            (Purpose::Seal { watermark }, ReplyBody::Flush) => {
+                self.on_sealed(peer, watermark, true)
+            }
             (Purpose::PreFlush { number }, ReplyBody::Flush) => self.on_preflushed(peer, number),
             (Purpose::Collect { group, number }, ReplyBody::Entries(entries)) => {
                 self.on_collected(peer, group as usize, number, entries);
@@ -548,6 +556,7 @@ impl Session {
     pub fn accepting(&self) -> bool {
         self.stats.in_flight_bytes < self.config.in_flight_bytes_max
             && self.stats.retained_bytes < self.config.retained_bytes_max
+            && self.congested.is_empty()
     }
 
     /// Counters and gauges.

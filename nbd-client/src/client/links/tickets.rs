@@ -105,6 +105,7 @@ impl Links {
         self.timers
             .entry(disk)
             .or_insert_with(|| now.after(CONNECT_TIMEOUT));
+        self.watch_progress(reactor);
         true
     }
 

@@ -101,6 +101,11 @@ impl Forwarding {
         self.link != Link::Down && self.disk == disk
     }
 
+    /// The congested connection to the primary still moves data: restarts the response timeout.
+    pub fn progressed(&mut self, now: Time) {
+        self.quiet = self.quiet.map(|_| now);
+    }
+
     /// Metadata said how things are.
     pub fn answered(&mut self, now: Time) {
         self.ask_at = now.after(ASK);

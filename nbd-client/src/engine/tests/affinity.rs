@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_proto::ids::VolumeId;
+use ashlar_proto::ids::{CHUNK_SIZE, VolumeId};
 
-use super::scenarios::{stamp_at, write_done};
-use super::world::World;
+use super::scenarios::{ms, stamp_at, write_done};
+use super::world::{MS, World};
 use crate::engine::slots::PeerSet;
 
 /// Reads of the client.
@@ -33,6 +33,45 @@ fn reads_go_to_the_same_node_else_to_the_same_zone() {
         let busy = asked.iter().filter(|count| **count > READS / 2);
         assert!(asked[nearest] >= READS && busy.count() == 1, "{asked:?}");
     }
+}
+
+/// Reads the first three chunks in turn, and counts the reads that take 100 ms or more.
+fn slow_reads(w: &mut World, client: usize, reads: u64) -> usize {
+    let is_slow = |read: &u64| {
+        let began = w.now;
+        stamp_at(w, client, read % 3 * CHUNK_SIZE / 512);
+        w.now - began >= 100 * MS
+    };
+    (0..reads).filter(is_slow).count()
+}
+
+#[test]
+fn a_slow_replica_gets_only_probes_until_it_recovers() {
+    // All replicas are equally far, or the slow one is on the client's node.
+    for local in [0, 2] {
+        let mut w = World::new(4, 3, 1, 2);
+        w.local = local;
+        let client = w.open(|_| {});
+        assert_eq!(slow_reads(&mut w, client, 30), 0);
+        w.slow_disk = Some((1, 200 * MS));
+        assert_eq!(slow_reads(&mut w, client, 300), 1);
+        w.run_for(ms(5_000));
+        assert_eq!(slow_reads(&mut w, client, 300), 1, "a probe");
+
+        w.slow_disk = None;
+        w.run_for(ms(5_000));
+        let before = w.disks[1].requests;
+        assert_eq!(slow_reads(&mut w, client, 300), 0);
+        assert!(w.disks[1].requests - before >= 95, "it has its share again");
+    }
+}
+
+#[test]
+fn a_replica_that_is_slow_from_the_start_is_compared_with_the_others() {
+    let mut w = World::new(6, 3, 1, 2);
+    (w.local, w.slow_disk) = (2, Some((1, 200 * MS)));
+    let client = w.open(|_| {});
+    assert_eq!(slow_reads(&mut w, client, 300), 1);
 }
 
 #[test]

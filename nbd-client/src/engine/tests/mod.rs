@@ -6,6 +6,7 @@ mod affinity;
 mod backpressure;
 mod bad_blocks;
 mod care;
+mod congestion;
 mod cost;
 mod exclusion;
 mod fake_disk;

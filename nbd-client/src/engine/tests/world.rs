@@ -155,6 +155,12 @@ pub(super) struct World {
     pub(super) slow_writes_to: Option<usize>,
     /// Answers to reads are late.
     pub(super) slow_reads: bool,
+    /// Extra read latency of one disk, in nanoseconds.
+    pub(super) slow_disk: Option<(usize, u64)>,
+    /// Bytes per second of one link that all written data crosses in order.
+    pub(super) uplink_rate: Option<u64>,
+    /// When that link has sent all that is queued.
+    pub(super) uplink_free_at: u64,
     /// Reports of clients that hold their writes: when, by whom, under which epoch, for which number.
     pub(super) held: Vec<(u64, usize, Epoch, SnapshotNumber)>,
     /// What was told of scrubs.
@@ -221,6 +227,9 @@ impl World {
             slow_flushes: false,
             slow_writes_to: None,
             slow_reads: false,
+            slow_disk: None,
+            uplink_rate: None,
+            uplink_free_at: 0,
             held: Vec::new(),
             scrubs: Vec::new(),
             untold_loss: false,
@@ -332,6 +341,15 @@ impl World {
                 }
                 if self.slow_flushes && matches!(request.body, RequestBody::Flush(_)) {
                     after += 200 * MS;
+                }
+                if let Some(rate) = self.uplink_rate {
+                    let bytes = match &request.body {
+                        RequestBody::Write(write) => write.range.byte_len() as u64,
+                        _ => 0,
+                    };
+                    let start = self.uplink_free_at.max(self.now);
+                    self.uplink_free_at = start + bytes * 1000 * MS / rate;
+                    after += self.uplink_free_at - self.now;
                 }
                 let request = Box::new(request);
                 self.schedule(
@@ -577,6 +595,11 @@ impl World {
         let mut after = self.delay();
         if self.slow_reads && matches!(request.body, RequestBody::Read(_)) {
             after += 500 * MS;
+        }
+        if let (Some((slow, delay)), RequestBody::Read(_)) = (self.slow_disk, &request.body)
+            && slow == disk
+        {
+            after += delay;
         }
         self.schedule(
             after,
