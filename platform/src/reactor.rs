@@ -13,17 +13,18 @@
 //!   connection is closed or the reactor dropped: `Connection`, `Listener` and `Operation` leave their
 //!   tables only without operations in flight, and `Drop` cancels and waits.
 //! - Every connection that was not closed by the consumer reports exactly one `Closed`, as its last event.
-#![expect(
-    unsafe_code,
-    reason = "io_uring operations and the descriptors that they return"
-)]
+//! - The ring of a killed process holds no listening socket (`acceptor`), and holds a disk's lock
+//!   only while a write or discard is in flight (`disks`).
+#![expect(unsafe_code, reason = "io_uring operations")]
 
+mod acceptor;
 mod arming;
 mod cached;
 mod completions;
 mod connection;
 mod disks;
 mod extents;
+mod idle;
 mod input;
 mod output;
 mod release;
@@ -56,14 +57,13 @@ pub use tls::{TlsEnd, TlsError};
 pub use types::{ConnId, DiskIndex, Event, ListenerId, PeerSigns, ReactorConfig};
 pub use waker::Waker;
 
+use acceptor::Acceptor;
 use connection::{Connection, State};
 use disks::{Disk, Operation};
 use input::Retired;
 use ring::Ring;
 use slab::Slab;
 
-/// Disks of one reactor whose descriptors are registered with the ring; more work too, a little slower.
-const REGISTERED_DISKS: u32 = 64;
 /// How long a connection may linger after `close_after_send`.
 const LINGER: Duration = Duration::from_secs(5);
 /// Pause of a listener after an error such as "too many open files".
@@ -105,7 +105,7 @@ impl Kind {
 }
 
 struct Listener {
-    socket: OwnedFd,
+    acceptor: Acceptor,
     /// Of the connections that it accepts.
     user_timeout: Duration,
     accept_in_flight: bool,
@@ -144,7 +144,6 @@ pub struct Reactor {
     wake_in_flight: bool,
     /// What `input` shows of connections that are gone.
     no_input: BytesMut,
-    files_registered: bool,
     not_send: PhantomData<Rc<()>>,
 }
 
@@ -154,8 +153,7 @@ impl Reactor {
     /// # Errors
     /// If the kernel has no io_uring, forbids it, or is older than 5.11.
     pub fn new(config: ReactorConfig) -> io::Result<Self> {
-        let mut ring = Ring::new(config.entries)?;
-        let files_registered = ring.register_files(REGISTERED_DISKS);
+        let ring = Ring::new(config.entries)?;
         let config = ReactorConfig {
             receive_buffer: config.receive_buffer.max(64 * 1024),
             ..config
@@ -180,7 +178,6 @@ impl Reactor {
             wake_count: Box::new(0),
             wake_in_flight: false,
             no_input: BytesMut::new(),
-            files_registered,
             not_send: PhantomData,
         })
     }
@@ -209,7 +206,7 @@ impl Reactor {
     /// Those of socket, bind and listen.
     pub fn listen_tcp(&mut self, address: SocketAddr) -> io::Result<(ListenerId, SocketAddr)> {
         let (socket, actual) = socket::listen_tcp(address)?;
-        Ok((self.add_listener(socket), actual))
+        Ok((self.add_listener(socket)?, actual))
     }
 
     /// Listens on a unix socket; replaces a socket file on which nobody listens any more.
@@ -218,20 +215,20 @@ impl Reactor {
     /// Those of socket, bind and listen.
     pub fn listen_unix(&mut self, path: &Path) -> io::Result<ListenerId> {
         let socket = socket::listen_unix(path)?;
-        Ok(self.add_listener(socket))
+        self.add_listener(socket)
     }
 
-    fn add_listener(&mut self, socket: OwnedFd) -> ListenerId {
+    fn add_listener(&mut self, socket: OwnedFd) -> io::Result<ListenerId> {
         self.listeners_dirty = true;
         let listener = Listener {
-            socket,
+            acceptor: Acceptor::new(socket)?,
             user_timeout: self.config.tcp_user_timeout,
             accept_in_flight: false,
             paused_until: None,
             closed: false,
         };
         let (slot, generation) = self.listeners.insert(listener);
-        ListenerId { slot, generation }
+        Ok(ListenerId { slot, generation })
     }
 
     /// The TCP connections that a listener accepts from now on end only when their peers confirm nothing for so long.

@@ -29,8 +29,8 @@ const SECRET_OFFSETS: [u64; 2] = [
     SUPERBLOCK_OFFSETS[1] + COPY_BYTES as u64,
 ];
 
-/// How long a disk may still be locked by a process that has just ended: the kernel takes its io_uring
-/// apart in the background, after its last writes, and the lock goes with it. On a machine that has much to do that takes seconds.
+/// How long to wait for the lock of a disk. A process that was killed with writes in flight keeps
+/// it until the kernel has finished and released them.
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(60);
 /// After this time the log tells.
 const UNLOCK_PATIENCE: Duration = Duration::from_secs(2);

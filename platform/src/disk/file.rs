@@ -117,6 +117,8 @@ impl OpenOptions {
 #[derive(Debug)]
 pub struct DiskFile {
     file: File,
+    /// The same file with the same flags, but without the lock; `None` if this machine has no /proc.
+    unlocked: Option<File>,
     /// Through the page cache; `None` if it is not to be written, or this machine has no /proc, or larger pages than blocks.
     cached: Option<File>,
     path: PathBuf,
@@ -191,8 +193,11 @@ impl DiskFile {
         let cached = (options.direct && options.write)
             .then(|| reopen(&file, rustix::param::page_size()))
             .and_then(Result::ok);
+        let same_flags = flags.difference(OFlags::CREATE | OFlags::EXCL);
+        let unlocked = rustix::fs::open(descriptor_path(&file), same_flags, Mode::empty());
         let mut disk = Self {
             file,
+            unlocked: unlocked.ok().map(File::from),
             cached,
             path: path.into(),
             size: 0,
@@ -287,6 +292,12 @@ impl DiskFile {
         self.file.write_all_at(&buffer, offset)
     }
 
+    /// A descriptor for reads and syncs. Keeping it open does not keep the disk locked, unless
+    /// this machine has no /proc.
+    pub(crate) fn unlocked(&self) -> RawFd {
+        self.unlocked.as_ref().unwrap_or(&self.file).as_raw_fd()
+    }
+
     /// The same file through the page cache, if this disk has that.
     pub(crate) fn cached(&self) -> Option<RawFd> {
         self.cached.as_ref().map(AsRawFd::as_raw_fd)
@@ -368,6 +379,11 @@ impl AsFd for DiskFile {
     }
 }
 
+/// A path that opens the same file again, even after it was renamed.
+fn descriptor_path(file: &File) -> String {
+    format!("/proc/self/fd/{}", file.as_raw_fd())
+}
+
 /// The same file, without O_DIRECT, on a machine with pages of so many bytes.
 fn reopen(file: &File, page_bytes: usize) -> io::Result<File> {
     if page_bytes > ALIGNMENT {
@@ -375,7 +391,7 @@ fn reopen(file: &File, page_bytes: usize) -> io::Result<File> {
         // which was under way there.
         return Err(io::ErrorKind::Unsupported.into());
     }
-    let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+    let path = descriptor_path(file);
     let cached = File::options().read(true).write(true).open(path)?;
     // What is read of it was written through it: what is not there any more is read directly, not ahead.
     rustix::fs::fadvise(&cached, 0, None, Advice::Random)?;

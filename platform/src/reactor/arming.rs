@@ -14,7 +14,6 @@
 )]
 
 use std::io;
-use std::os::fd::AsRawFd;
 
 use io_uring::{opcode, types as uring};
 
@@ -140,11 +139,8 @@ impl Reactor {
                 continue;
             }
             listener.accept_in_flight = true;
-            let fd = uring::Fd(listener.socket.as_raw_fd());
-            let entry = opcode::Accept::new(fd, std::ptr::null_mut(), std::ptr::null_mut())
-                .flags(libc::SOCK_CLOEXEC)
-                .build()
-                .user_data(Kind::Accept.user_data(slot));
+            let entry = listener.acceptor.wait_entry();
+            let entry = entry.user_data(Kind::Accept.user_data(slot));
             // SAFETY: no memory; the listener stays in its table while `accept_in_flight`.
             unsafe { self.ring.push(entry) };
         }

@@ -2,13 +2,9 @@
 //!
 //! Invariant: each completion ends the use of its operation's memory by the kernel before anything else is
 //! done with it.
-#![expect(
-    unsafe_code,
-    reason = "received bytes, and descriptors that accepts return"
-)]
+#![expect(unsafe_code, reason = "received bytes")]
 
 use std::io;
-use std::os::fd::{FromRawFd, OwnedFd};
 
 use super::connection::State;
 use super::disks::Next;
@@ -169,8 +165,6 @@ impl Reactor {
             slot,
             generation: self.listeners.generation(slot),
         };
-        // SAFETY: a successful accept returns a new descriptor, owned by nobody else.
-        let outcome = outcome.map(|descriptor| unsafe { OwnedFd::from_raw_fd(descriptor as i32) });
         let Some(listener) = self.listeners.at(slot) else {
             return;
         };
@@ -180,7 +174,7 @@ impl Reactor {
             return;
         }
         let user_timeout = listener.user_timeout;
-        match outcome {
+        match outcome.and_then(|_| listener.acceptor.accept()) {
             Ok(socket) => match self.adopt_for(socket, user_timeout) {
                 Ok(conn) => events.push(Event::Accepted { listener: id, conn }),
                 Err(error) => {

@@ -6,10 +6,15 @@
 //! - A write completes only when all its bytes are written, a read only with all its bytes; anything else
 //!   is an error.
 //! - A sync is never repeated: the kernel tells of a write-out that failed once, and the next sync would succeed.
+//! - Writes and discards use the descriptor that holds the disk's lock. The kernel keeps it open
+//!   until they end, even after the process was killed, so none can land after a successor has
+//!   locked the disk.
+//! - Nothing else in the ring references that descriptor, and no file is registered with the ring.
+//!   The kernel can take minutes to release the files of a killed process's ring (`acceptor`).
 
 use std::io;
 use std::ops::Range;
-use std::os::fd::{AsFd as _, AsRawFd, RawFd};
+use std::os::fd::{AsFd as _, AsRawFd as _};
 
 use bytes::Bytes;
 use io_uring::{opcode, squeue, types};
@@ -19,7 +24,7 @@ use smallvec::SmallVec;
 use super::cached::CachedRanges;
 use super::extents::ExtentJoiner;
 use super::types::{DiskIndex, Event};
-use super::{Kind, REGISTERED_DISKS, Reactor};
+use super::{Kind, Reactor};
 use crate::buffer::{AlignedBuffer, BufferPool};
 use crate::disk::{DiskCommand, DiskCompletion, DiskFile, IoToken, Persistence};
 
@@ -43,8 +48,6 @@ const BLOCK_URING_CMD_DISCARD: u32 = 0x1200;
 /// A disk that the reactor serves.
 pub(super) struct Disk {
     pub file: DiskFile,
-    /// Index in the ring's table of files.
-    pub registered: Option<u32>,
     /// The kernel has no discard by io_uring.
     pub discard_by_fallocate: bool,
     /// What reads may find in the page cache.
@@ -91,33 +94,23 @@ pub(super) enum Next {
     Finished(DiskCompletion),
 }
 
-macro_rules! entry {
-    ($disk:expr, |$target:ident| $build:expr) => {
-        match $disk.registered {
-            Some(index) => {
-                let $target = types::Fixed(index);
-                $build
-            }
-            None => {
-                let $target = types::Fd(descriptor(&$disk.file));
-                $build
-            }
-        }
-    };
+/// The descriptor that holds the disk's lock, for operations that change the disk.
+fn locked(disk: &Disk) -> types::Fd {
+    types::Fd(disk.file.as_fd().as_raw_fd())
 }
 
-fn descriptor(file: &DiskFile) -> RawFd {
-    std::os::fd::AsFd::as_fd(file).as_raw_fd()
+/// The descriptor for all other operations.
+fn unlocked(disk: &Disk) -> types::Fd {
+    types::Fd(disk.file.unlocked())
 }
 
 impl Disk {
-    fn new(file: DiskFile, registered: Option<u32>) -> Self {
+    fn new(file: DiskFile) -> Self {
         Self {
             #[cfg(feature = "disk-faults")]
             faults: crate::disk::DiskFaults::of(file.path()),
             extents: ExtentJoiner::of(&file),
             file,
-            registered,
             discard_by_fallocate: false,
             cached: CachedRanges::default(),
             unwritten: (0..0, 0),
@@ -185,12 +178,8 @@ impl Disk {
         let (range, _) = std::mem::take(&mut self.unwritten);
         // 0: to the end.
         let length = u32::try_from(range.end - range.start).unwrap_or(0);
-        Some(entry!(self, |file| opcode::SyncFileRange::new(
-            file, length
-        )
-        .offset(range.start)
-        .flags(libc::SYNC_FILE_RANGE_WRITE)
-        .build()))
+        let entry = opcode::SyncFileRange::new(unlocked(self), length).offset(range.start);
+        Some(entry.flags(libc::SYNC_FILE_RANGE_WRITE).build())
     }
 
     #[cfg(feature = "disk-faults")]
@@ -289,34 +278,30 @@ impl Operation {
                         .build()
                         .flags(squeue::Flags::ASYNC);
                 }
-                entry!(disk, |file| opcode::Read::new(
-                    file,
-                    rest.as_mut_ptr(),
-                    length
-                )
-                .offset(offset)
-                .build())
+                opcode::Read::new(unlocked(disk), rest.as_mut_ptr(), length)
+                    .offset(offset)
+                    .build()
             }
             Work::Write { data, durable } => {
                 let flags = if *durable { libc::RWF_DSYNC } else { 0 };
                 if let [only] = &data[..] {
                     let rest = &only[self.done..];
                     let (start, length) = (rest.as_ptr(), rest.len().min(TRANSFER_MAX) as u32);
-                    return entry!(disk, |file| opcode::Write::new(file, start, length)
+                    return opcode::Write::new(locked(disk), start, length)
                         .offset(offset)
                         .rw_flags(flags)
-                        .build());
+                        .build();
                 }
                 fill_vectors(&mut self.vectors, data, self.done);
                 let (start, count) = (self.vectors.as_ptr(), self.vectors.len() as u32);
-                entry!(disk, |file| opcode::Writev::new(file, start, count)
+                opcode::Writev::new(locked(disk), start, count)
                     .offset(offset)
                     .rw_flags(flags)
-                    .build())
+                    .build()
             }
-            Work::Sync => entry!(disk, |file| opcode::Fsync::new(file)
+            Work::Sync => opcode::Fsync::new(unlocked(disk))
                 .flags(types::FsyncFlags::DATASYNC)
-                .build()),
+                .build(),
             Work::Discard { length } => discard_entry(disk, offset, *length),
         }
     }
@@ -428,19 +413,16 @@ fn discard_entry(disk: &Disk, offset: u64, length: u64) -> squeue::Entry {
     if disk.file.is_block_device() && !disk.discard_by_fallocate {
         let mut command = [0; 16];
         command[..8].copy_from_slice(&length.to_ne_bytes());
-        return entry!(disk, |file| opcode::UringCmd16::new(
-            file,
-            BLOCK_URING_CMD_DISCARD
-        )
-        .addr(Some(offset))
-        .cmd(command)
-        .build());
+        return opcode::UringCmd16::new(locked(disk), BLOCK_URING_CMD_DISCARD)
+            .addr(Some(offset))
+            .cmd(command)
+            .build();
     }
     let mode = (FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE).bits() as i32;
-    entry!(disk, |file| opcode::Fallocate::new(file, length)
+    opcode::Fallocate::new(locked(disk), length)
         .offset(offset)
         .mode(mode)
-        .build())
+        .build()
 }
 
 impl Reactor {
@@ -448,12 +430,7 @@ impl Reactor {
     pub fn add_disk(&mut self, file: DiskFile) -> DiskIndex {
         self.pool.use_huge_pages();
         let index = self.disks.len();
-        let descriptor = file.as_fd().as_raw_fd();
-        let registered = u32::try_from(index)
-            .ok()
-            .filter(|&slot| self.files_registered && slot < REGISTERED_DISKS)
-            .filter(|&slot| self.ring.register_file(slot, descriptor));
-        self.disks.push(Disk::new(file, registered));
+        self.disks.push(Disk::new(file));
         DiskIndex(index)
     }
 
@@ -531,7 +508,7 @@ mod tests {
             ..OpenOptions::default()
         };
         let file = DiskFile::create(&directory.path().join("disk"), 4096, options).unwrap();
-        let mut disk = Disk::new(file, None);
+        let mut disk = Disk::new(file);
         let token = IoToken(1);
         let read = DiskCommand::Read {
             token,

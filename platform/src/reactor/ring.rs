@@ -14,6 +14,7 @@ use std::thread;
 use io_uring::types::{SubmitArgs, Timespec};
 use io_uring::{IoUring, squeue};
 
+use super::idle::{IdleWait, RING_WAIT_MAX};
 use super::watch::{TAKEN_MIN, WATCH_MAX, Watch};
 use crate::clock::{self, Time};
 
@@ -41,6 +42,9 @@ pub(super) struct Ring {
     backlog: VecDeque<squeue::Entry>,
     in_flight: usize,
     watch: Watch,
+    idle_wait: IdleWait,
+    /// The last wait was long, so the next one probably is.
+    is_idle: bool,
 }
 
 impl Ring {
@@ -49,7 +53,7 @@ impl Ring {
     /// # Errors
     /// If the kernel has no io_uring, forbids it, or is too old (before 5.11).
     pub fn new(entries: u32) -> io::Result<Self> {
-        let uring = build(entries)?;
+        let mut uring = build(entries).map_err(explain_refusal)?;
         let params = uring.params();
         if !(params.is_feature_nodrop()
             && params.is_feature_ext_arg()
@@ -62,6 +66,8 @@ impl Ring {
             ));
         }
         Ok(Self {
+            idle_wait: IdleWait::new(&mut uring)?,
+            is_idle: false,
             uring,
             backlog: VecDeque::new(),
             in_flight: 0,
@@ -107,7 +113,8 @@ impl Ring {
         }
     }
 
-    /// Submits all that is queued and, if `wait`, waits for a completion or the deadline. Returns the time.
+    /// Submits all that is queued and, if `wait`, waits for a completion or the deadline.
+    /// The wait may end before either. Returns the time.
     ///
     /// # Errors
     /// Only those that mean that the ring is unusable.
@@ -143,21 +150,35 @@ impl Ring {
         } else {
             Some(begun)
         };
-        let result = match (sleeps_from, deadline) {
-            (None, _) => Ok(0),
-            (Some(now), Some(deadline)) => {
-                let time = Timespec::from(deadline.since(now));
-                self.uring
-                    .submitter()
-                    .submit_with_args(1, &SubmitArgs::new().timespec(&time))
-            }
-            (Some(_), None) => self.uring.submit_and_wait(1),
-        };
+        let result = sleeps_from.map_or(Ok(0), |now| self.sleep(now, deadline));
         // No look finds a deadline earlier.
         let found = !self.uring.completion().is_empty();
         let now = clock::now();
         self.watch.waited(found && now.since(begun) < WATCH_MAX);
+        self.is_idle = now.since(begun) >= RING_WAIT_MAX;
         (result, now)
+    }
+
+    /// Submits, and sleeps in the ring for a short time or outside it for any time (`idle`).
+    fn sleep(&mut self, now: Time, deadline: Option<Time>) -> io::Result<usize> {
+        let timeout = deadline.map(|deadline| deadline.since(now));
+        if !self.is_idle {
+            let time = Timespec::from(timeout.map_or(RING_WAIT_MAX, |t| t.min(RING_WAIT_MAX)));
+            let arguments = SubmitArgs::new().timespec(&time);
+            return self.uring.submitter().submit_with_args(1, &arguments);
+        }
+        if self.needs_call() {
+            self.uring.submit()?;
+        }
+        if self.uring.completion().is_empty() {
+            self.idle_wait.sleep(&mut self.uring, timeout)?;
+        }
+        // Runs the task work that posts the completions.
+        if self.needs_call() {
+            self.uring.submit()
+        } else {
+            Ok(0)
+        }
     }
 
     /// Whether the kernel has something to do that only a system call begins.
@@ -200,19 +221,33 @@ impl Ring {
             result: entry.result(),
         })
     }
+}
 
-    /// Registers an empty table of `count` files; false if the kernel refuses.
-    pub fn register_files(&mut self, count: u32) -> bool {
-        self.uring.submitter().register_files_sparse(count).is_ok()
-    }
-
-    /// Puts a descriptor (or -1: none) at `index` of the table; false if the kernel refuses.
-    pub fn register_file(&mut self, index: u32, descriptor: i32) -> bool {
-        self.uring
-            .submitter()
-            .register_files_update(index, &[descriptor])
-            .is_ok()
-    }
+/// Adds the cause and the remedy to the bare error with which a kernel refuses io_uring.
+fn explain_refusal(error: io::Error) -> io::Error {
+    let setting = std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default();
+    let advice = match (error.raw_os_error(), setting.trim()) {
+        (Some(libc::EPERM), "1") => {
+            "the sysctl kernel.io_uring_disabled is 1, which limits it to processes with \
+             CAP_SYS_ADMIN or in the group kernel.io_uring_group. Grant either, or set the sysctl \
+             to 0 on this node"
+        }
+        (Some(libc::EPERM), "2") => {
+            "the sysctl kernel.io_uring_disabled is 2, which disables it for all processes. Set \
+             the sysctl to 0 on this node"
+        }
+        (Some(libc::EPERM | libc::EACCES), _) => {
+            "a seccomp profile or a security module forbids it. Allow io_uring_setup, \
+             io_uring_enter and io_uring_register, or run the container privileged"
+        }
+        (Some(libc::ENOSYS), _) => {
+            "the kernel lacks it, or a seccomp profile hides it. Use Linux 5.11 or newer with \
+             CONFIG_IO_URING, and allow the io_uring system calls"
+        }
+        _ => return error,
+    };
+    let message = format!("io_uring is required, and its setup failed ({error}): {advice}");
+    io::Error::new(error.kind(), message)
 }
 
 /// Tries the flags from best to plainest: some kernels and sandboxes refuse the newer ones.

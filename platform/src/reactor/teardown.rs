@@ -2,13 +2,9 @@
 //! the reactor's own end.
 //!
 //! Invariant: memory and descriptors are freed only after the completions of all operations on them.
-#![expect(
-    unsafe_code,
-    reason = "cancel operations, and descriptors accepted while stopping"
-)]
+#![expect(unsafe_code, reason = "cancel operations")]
 
 use std::io;
-use std::os::fd::{FromRawFd, OwnedFd};
 use std::time::Duration;
 
 use io_uring::opcode;
@@ -153,13 +149,7 @@ impl Reactor {
             if !matches!(self.ring.enter(true, Some(step)), Ok(now) if now < deadline) {
                 return false;
             }
-            while let Some(completion) = self.ring.next() {
-                let (kind, _) = Kind::of(completion.user_data);
-                if kind == Kind::Accept && completion.result >= 0 {
-                    // SAFETY: a successful accept returns a new descriptor, owned by nobody else.
-                    drop(unsafe { OwnedFd::from_raw_fd(completion.result) });
-                }
-            }
+            while self.ring.next().is_some() {}
         }
         true
     }
