@@ -44,13 +44,17 @@ pub struct Export {
 
 /// The transmission flags of a volume for a client that speaks without handshake
 /// ([`Connection::transmission`]).
+///
+/// WRITE_ZEROES is not offered. Linux 6.12 sends up to 4 GiB in one such request, with no setting
+/// to limit it, and resends it for ever if it outlasts the device's timeout. Without the flag the
+/// kernel writes zeroes in requests of the ordinary size.
 pub fn kernel_flags(read_only: bool) -> u16 {
     use constants::transmission_flag as f;
     let flags = f::HAS_FLAGS | f::SEND_FLUSH | f::SEND_FUA | f::CAN_MULTI_CONN;
     if read_only {
         flags | f::READ_ONLY
     } else {
-        flags | f::SEND_TRIM | f::SEND_WRITE_ZEROES
+        flags | f::SEND_TRIM
     }
 }
 

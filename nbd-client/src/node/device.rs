@@ -28,6 +28,9 @@ pub const DEAD_CONNECTION_SECONDS: u64 = 365 * 24 * 3600;
 const SOCKET_BUFFER: usize = 1024 * 1024;
 /// Largest request, in KiB: the unit in which the engine takes writes.
 const MAX_SECTORS_KB: u32 = 1024;
+/// Largest discard, in bytes. The timeout of every queued request runs at once, so a full queue
+/// of discards must finish within it.
+const DISCARD_BYTES_MAX: u64 = 128 * 1024 * 1024;
 /// Time for a device node to appear.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 const NODE_POLL: Duration = Duration::from_millis(10);
@@ -279,6 +282,7 @@ pub fn connect(spec: &Spec, sockets: &[OwnedFd]) -> Result<u32, DeviceError> {
         }
     };
     set("max_sectors_kb", u64::from(MAX_SECTORS_KB));
+    set("discard_max_bytes", DISCARD_BYTES_MAX);
     if spec.shared {
         // How often it looks for requests whose connection was replaced: else every 30 s.
         set("io_timeout", TIMEOUT_SECONDS * 1000);
@@ -332,9 +336,8 @@ pub fn disconnect(index: u32, backend: &str) -> Result<(), DeviceError> {
 /// # Errors
 /// [`NetlinkError::NoNbd`] if it does not.
 pub fn require_nbd() -> Result<(), DeviceError> {
-    match Nbd::open() {
-        Err(NetlinkError::NoNbd) => {}
-        other => return Ok(other.map(drop)?),
+    if Nbd::is_loaded() {
+        return Ok(Nbd::open().map(drop)?);
     }
     // Partitions are not looked for: such a look would hang on a device whose server is away.
     let outcome = std::process::Command::new("modprobe")
@@ -348,7 +351,8 @@ pub fn require_nbd() -> Result<(), DeviceError> {
         }
         Err(error) => tracing::warn!(%error, "cannot run modprobe to load the kernel's module nbd"),
     }
-    Ok(Nbd::open().map(drop)?)
+    // A container may lack modprobe or the modules. The default parameters work too.
+    Ok(Nbd::open_or_autoload().map(drop)?)
 }
 
 #[cfg(test)]

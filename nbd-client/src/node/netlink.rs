@@ -289,11 +289,27 @@ pub struct Nbd {
 }
 
 impl Nbd {
-    /// Finds the driver.
+    /// Finds the driver, if it is loaded.
     ///
     /// # Errors
     /// [`NetlinkError::NoNbd`] if the kernel has none, or shows it only to another network namespace.
     pub fn open() -> Result<Self, NetlinkError> {
+        if !Self::is_loaded() {
+            return Err(NetlinkError::NoNbd);
+        }
+        Self::open_or_autoload()
+    }
+
+    /// Whether the driver is loaded or built in.
+    pub fn is_loaded() -> bool {
+        std::path::Path::new("/sys/module/nbd").exists()
+    }
+
+    /// Finds the driver. Recent kernels load it for this request, with its default parameters.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub fn open_or_autoload() -> Result<Self, NetlinkError> {
         let socket = NlSocketHandle::connect(NlFamily::Generic, None, Groups::empty())?;
         let mut nbd = Self {
             socket,

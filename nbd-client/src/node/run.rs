@@ -8,6 +8,7 @@
 //! - On SIGTERM requests under way are answered, then connections are dropped: devices wait for the next
 //!   process, and the volumes stay held, so that nobody else opens them meanwhile.
 
+use std::convert::Infallible;
 use std::fs::{self, File};
 use std::io;
 use std::net::IpAddr;
@@ -28,7 +29,7 @@ use super::attachments::{Attachment, Attachments, State};
 use super::device;
 use super::error::NodeError;
 use super::handover;
-use super::netlink::Nbd;
+use super::netlink::{Nbd, NetlinkError};
 use super::record::{self, Kind, Records};
 use super::service::Service;
 use crate::client::{Host, HostConfig, HostError, activity};
@@ -41,6 +42,8 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
 const LOCK_POLL: Duration = Duration::from_millis(10);
 /// Pause before metadata that refuse this node are asked again.
 const KNOWN_PAUSE: Duration = Duration::from_secs(1);
+/// Between two attempts to watch for dead connections.
+const WATCH_PAUSE: Duration = Duration::from_secs(1);
 /// Most connections to the service.
 const REQUESTS_MAX: usize = 256;
 
@@ -354,38 +357,42 @@ fn observe(observer: &Arc<Observer>, attachments: &Attachments) {
     observer.set_ready();
 }
 
-/// Tells, for people, when the kernel gives up a connection. The workers notice by themselves.
+/// Logs and counts the connections that the kernel gives up. The workers notice by themselves.
 fn watch_links(attachments: &Attachments) {
     let attachments = attachments.clone();
+    // The module may be loaded only by the first attachment, and a burst of events overflows the
+    // socket. Neither ends the watch.
     let watch = move || {
-        let listener = match Nbd::open().and_then(|nbd| nbd.listen().map(|()| nbd)) {
-            Ok(listener) => listener,
-            Err(error) => {
-                tracing::info!(%error, "not listening for dead connections");
-                return;
-            }
-        };
+        let mut last_error = String::new();
         loop {
-            match listener.next_dead() {
-                Ok(index) => {
-                    DEAD_CONNECTIONS.counter_of(&[]).increment(1);
-                    let all = attachments.list(None);
-                    let volume = all.iter().find(|a| a.record.index == Some(index));
-                    if let Some(volume) = volume.map(|a| &a.record.volume) {
-                        let device = device::path(index);
-                        tracing::warn!(volume, device = %device.display(), "a connection is dead");
-                    }
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "lost news of dead connections");
-                    return;
-                }
+            let Err(error) = report_dead_links(&attachments);
+            let error = error.to_string();
+            if error != last_error {
+                tracing::info!(error, "cannot watch for dead connections now; retrying");
+                last_error = error;
             }
+            std::thread::sleep(WATCH_PAUSE);
         }
     };
     let thread = std::thread::Builder::new().name("link-dead".into());
     if let Err(error) = thread.spawn(watch) {
         tracing::warn!(%error, "not listening for dead connections");
+    }
+}
+
+fn report_dead_links(attachments: &Attachments) -> Result<Infallible, NetlinkError> {
+    let listener = Nbd::open()?;
+    listener.listen()?;
+    tracing::debug!("watching for dead connections");
+    loop {
+        let index = listener.next_dead()?;
+        DEAD_CONNECTIONS.counter_of(&[]).increment(1);
+        let all = attachments.list(None);
+        let volume = all.iter().find(|a| a.record.index == Some(index));
+        if let Some(volume) = volume.map(|a| &a.record.volume) {
+            let device = device::path(index);
+            tracing::warn!(volume, device = %device.display(), "a connection is dead");
+        }
     }
 }
 
