@@ -1,8 +1,8 @@
-//! Entry point of `storage-daemon`: serve disks, format one, look into one.
+//! Entry point of `storage-daemon`: serve, discover, format and inspect disks.
 
 use std::io::Write as _;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,8 +19,9 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use nbd_client::client::Members;
 use storage_daemon::config::{DataListen, DiscardPolicy, NodeFile, ServeConfig, parse_label};
 use storage_daemon::daemon::Daemon;
+use storage_daemon::discover::{self, Outcome, Selector};
 use storage_daemon::rpc::{AdminService, Care, observe, register_and_report};
-use storage_daemon::{check, inspect, metrics, offline, unserved};
+use storage_daemon::{check, inspect, metrics, offline, readiness, unserved};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -30,6 +31,7 @@ const CONTROL_THREADS: usize = 1;
 const CALLS_TIMEOUT: Duration = Duration::from_secs(2);
 /// At the end, time for threads that wait for a name server.
 const THREADS_TIMEOUT: Duration = Duration::from_secs(2);
+const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 /// Serves a node's disks to Ashlar's volumes.
 #[derive(Parser)]
@@ -48,6 +50,10 @@ struct Cli {
 enum Command {
     /// Serve disks until SIGTERM or SIGINT.
     Serve(Box<Serve>),
+    /// Select disks by paths and patterns, format the blank ones, and write a list for `serve`.
+    Discover(Discover),
+    /// Exit with 0 once the running daemon serves its disks and its replicas are in sync.
+    Ready(Ready),
     /// Make a blank file or device an Ashlar disk.
     Format(Format),
     /// Show what is on a disk, offline.
@@ -72,6 +78,9 @@ struct Serve {
     /// Labels of this node, `KEY=VALUE` (such as topology.kubernetes.io/zone=a).
     #[arg(long = "label", value_parser = parse_label)]
     labels: Vec<(String, String)>,
+    /// Set the label topology.kubernetes.io/zone, unless the value is empty.
+    #[arg(long)]
+    zone: Option<String>,
     /// Where the node's identity and its list of disks are kept.
     #[arg(long)]
     data_dir: PathBuf,
@@ -87,12 +96,17 @@ struct Serve {
     /// A formatted disk: file or block device. May be repeated; more can be added while it runs.
     #[arg(long = "disk")]
     disks: Vec<PathBuf>,
+    /// Also serve the disks in this file, one path per line, as written by `discover`.
+    #[arg(long, value_name = "FILE")]
+    disk_list: Option<PathBuf>,
+    #[command(flatten)]
+    readiness: Readiness,
     /// Serve each disk on a unix socket in this directory as well, for nbd-client on the same machine.
     #[arg(long, value_name = "DIR", env = "ASHLAR_LOCAL_SOCKETS")]
     local_sockets: Option<PathBuf>,
     /// Serve the disks with TLS, and refuse who speaks none. First give --tls-dir to everybody who uses the disks.
     /// Unix sockets stay as they are.
-    #[arg(long, env = "ASHLAR_DATA_TLS", requires = "tls_dir")]
+    #[arg(long, env = "ASHLAR_DATA_TLS", value_parser = ashlar_platform::boolean::parse, requires = "tls_dir")]
     data_tls: bool,
     /// Address of the HTTP server for /metrics, /healthz and /readyz; none without it.
     #[arg(long, value_name = "IP:PORT")]
@@ -107,6 +121,48 @@ struct Serve {
     /// Most that all rebuilds together bring to a disk per second, as in 100MiB; 0: no limit.
     #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "0")]
     rebuild_bandwidth: u64,
+}
+
+#[derive(Args)]
+struct Readiness {
+    /// Answer `storage-daemon ready` on this unix socket.
+    #[arg(long, value_name = "PATH", env = "ASHLAR_READY_SOCKET")]
+    ready_socket: Option<PathBuf>,
+    /// Seconds without progress after which `ready` stops waiting for replicas of volumes that are
+    /// not open, and for unserved disks without replicas. Rebuilds are awaited without a limit.
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        env = "ASHLAR_RESYNC_WAIT",
+        default_value_t = 600
+    )]
+    resync_wait: u64,
+}
+
+#[derive(Args)]
+struct Discover {
+    /// A path, or a shell pattern. A pattern never selects a partition. May be repeated.
+    #[arg(long = "disk", value_name = "PATH")]
+    disks: Vec<Selector>,
+    /// A path or pattern of disks to leave untouched, with their partitions. May be repeated.
+    #[arg(long, value_name = "PATH")]
+    exclude: Vec<Selector>,
+    /// The --data-dir of `serve`, which records the disks that this node has served.
+    #[arg(long)]
+    data_dir: PathBuf,
+    /// The file to write for `serve --disk-list`.
+    #[arg(long, value_name = "FILE")]
+    disk_list: PathBuf,
+    /// Also write the skipped disks and the reasons to this file.
+    #[arg(long, value_name = "FILE")]
+    skipped_log: Option<PathBuf>,
+}
+
+#[derive(Args)]
+struct Ready {
+    /// The --ready-socket of `serve`.
+    #[arg(long, value_name = "PATH", env = "ASHLAR_READY_SOCKET")]
+    socket: PathBuf,
 }
 
 #[derive(Args)]
@@ -192,6 +248,9 @@ fn main() -> ExitCode {
         // Kept until the end of the command.
         .and_then(|_telemetry| match cli.command {
             Command::Serve(arguments) => serve(*arguments),
+            Command::Discover(arguments) => discover_disks(&arguments),
+            Command::Ready(arguments) => readiness::probe(&arguments.socket)
+                .map_err(|reason| anyhow::anyhow!("not ready: {reason}")),
             Command::Format(arguments) => format(&arguments),
             Command::Inspect(arguments) => show(&arguments),
             Command::Check(arguments) => check_disk(&arguments),
@@ -204,6 +263,42 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+fn discover_disks(arguments: &Discover) -> anyhow::Result<()> {
+    let found = discover::discover(&arguments.disks, &arguments.exclude, &arguments.data_dir)?;
+    let (mut list, mut skipped) = (String::new(), String::new());
+    for (path, outcome) in &found {
+        let line = format!("{}: {outcome}\n", path.display());
+        print!("{line}");
+        if outcome.is_served() {
+            list += &format!("{}\n", path.display());
+        } else if matches!(outcome, Outcome::Skipped(_)) {
+            skipped += &line;
+        }
+    }
+    println!(
+        "{} disks to serve, {} skipped",
+        list.lines().count(),
+        skipped.lines().count()
+    );
+    if let Some(log) = &arguments.skipped_log
+        && let Err(error) = std::fs::write(log, skipped)
+    {
+        tracing::warn!(%error, path = %log.display(), "cannot write the log of skipped disks");
+    }
+    std::fs::write(&arguments.disk_list, list)
+        .with_context(|| format!("cannot write {}", arguments.disk_list.display()))
+}
+
+fn read_disk_list(path: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let list = std::fs::read_to_string(path)
+        .with_context(|| format!("cannot read --disk-list {}", path.display()))?;
+    Ok(list
+        .lines()
+        .filter(|line| !line.is_empty())
+        .map(PathBuf::from)
+        .collect())
 }
 
 fn format(arguments: &Format) -> anyhow::Result<()> {
@@ -283,10 +378,16 @@ fn check_identity(own: &Identity, node_name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn serve(arguments: Serve) -> anyhow::Result<()> {
+fn serve(mut arguments: Serve) -> anyhow::Result<()> {
     // Before there are other threads.
     ashlar_platform::flusher::write_for_others();
     ashlar_platform::descriptors::raise_limit();
+    if let Some(list) = &arguments.disk_list {
+        arguments.disks.extend(read_disk_list(list)?);
+    }
+    if let Some(zone) = arguments.zone.filter(|zone| !zone.is_empty()) {
+        arguments.labels.push((ZONE_LABEL.to_owned(), zone));
+    }
     let mut disks = Vec::with_capacity(arguments.disks.len());
     for disk in arguments.disks {
         // The same disk under two names would be opened twice.
@@ -322,12 +423,16 @@ fn serve(arguments: Serve) -> anyhow::Result<()> {
         .enable_all()
         .build()
         .context("cannot start the control plane's threads")?;
-    let outcome = runtime.block_on(run(config, arguments.metrics));
+    let outcome = runtime.block_on(run(config, arguments.metrics, arguments.readiness));
     runtime.shutdown_timeout(THREADS_TIMEOUT);
     outcome
 }
 
-async fn run(config: ServeConfig, observed_at: Option<SocketAddr>) -> anyhow::Result<()> {
+async fn run(
+    config: ServeConfig,
+    observed_at: Option<SocketAddr>,
+    probes: Readiness,
+) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let observed = match observed_at {
@@ -351,6 +456,13 @@ async fn run(config: ServeConfig, observed_at: Option<SocketAddr>) -> anyhow::Re
 
     if let Some((observer, _)) = &observed {
         observe(&daemon, observer);
+    }
+
+    if let Some(socket) = &probes.ready_socket {
+        let listener = readiness::listen(socket)
+            .with_context(|| format!("cannot listen on --ready-socket {}", socket.display()))?;
+        let wait = Duration::from_secs(probes.resync_wait);
+        tokio::spawn(readiness::serve(listener, Arc::clone(&daemon), wait));
     }
 
     let (stop, mut stopped) = tokio::sync::watch::channel(false);

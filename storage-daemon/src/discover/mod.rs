@@ -1,0 +1,208 @@
+//! Disk discovery: selects a node's disks by paths and patterns, and formats the blank ones.
+//!
+//! Invariants:
+//! - Formatting is never forced: a device with foreign data, or in use, is not written to.
+//! - A pattern never selects a new partition, and excluding a disk excludes its partitions. A blank
+//!   partition often belongs to the system disk. Only a literal path selects one.
+//! - A disk that this node already serves stays listed whatever it looks like now, unless it is
+//!   excluded itself: it may hold replicas, and the daemon reports what is wrong with it.
+//! - Shortly after boot, so does a served disk that has not appeared yet. An enclosure or a
+//!   multipath device may come up later than the node.
+
+mod devices;
+mod selector;
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use ashlar_proto::ids::DiskId;
+
+use self::devices::{DeviceNumber, Devices};
+pub use self::selector::Selector;
+use crate::config::{DiskEntry, NodeFile};
+use crate::error::IdentityError;
+use crate::offline::{self, FormatRequest};
+
+/// Time after boot during which a missing disk is still expected to appear.
+const LATE_DISK_WINDOW: Duration = Duration::from_secs(900);
+
+/// Why discovery could not run. No disk was written to.
+#[derive(Debug, thiserror::Error)]
+pub enum DiscoverError {
+    /// The node file is unreadable.
+    #[error(transparent)]
+    NodeFile(#[from] IdentityError),
+    /// A directory of a pattern is unreadable.
+    #[error("cannot expand a disk pattern")]
+    Pattern(#[from] glob::GlobError),
+}
+
+/// The decision about one selected path.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Outcome {
+    /// It was blank and is now an Ashlar disk.
+    Formatted(DiskId),
+    /// It already was an Ashlar disk.
+    Found(DiskId),
+    /// This node has served it before.
+    Known,
+    /// A partition that this node has served before, but that would not be selected today.
+    KnownPartition,
+    /// It, or the disk that it is a partition of, is excluded.
+    Excluded,
+    /// It is not used, for this reason.
+    Skipped(String),
+}
+
+impl Outcome {
+    /// Whether the daemon is to serve the path.
+    pub fn is_served(&self) -> bool {
+        !matches!(self, Self::Excluded | Self::Skipped(_))
+    }
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Formatted(disk) => write!(f, "formatted as disk {disk}"),
+            Self::Found(disk) => write!(f, "already formatted as disk {disk}"),
+            Self::Known => f.write_str("served before"),
+            Self::KnownPartition => f.write_str(
+                "served before, and kept although it is a partition that would not be selected \
+                 today; to release it, run `ashlar disk evacuate` and `ashlar disk remove`",
+            ),
+            Self::Excluded => f.write_str("excluded"),
+            Self::Skipped(reason) => write!(f, "skipped: {reason}"),
+        }
+    }
+}
+
+/// Decides about every path that `disks` selects, and formats the blank ones. `data_dir` is the
+/// daemon's data directory. The paths in the result have their symbolic links resolved.
+///
+/// # Errors
+/// See [`DiscoverError`]. A problem with a single disk is an [`Outcome`], not an error.
+pub fn discover(
+    disks: &[Selector],
+    exclude: &[Selector],
+    data_dir: &Path,
+) -> Result<BTreeMap<PathBuf, Outcome>, DiscoverError> {
+    // Opening a missing node file would create the node's identity, which is the daemon's job.
+    let served = match data_dir.join("node.json").exists() {
+        true => NodeFile::open(data_dir)?.disks().to_vec(),
+        false => Vec::new(),
+    };
+    let node = Node {
+        devices: Devices::of_this_machine(),
+        served,
+        is_booting: uptime().is_none_or(|uptime| uptime < LATE_DISK_WINDOW),
+    };
+    node.discover(disks, exclude)
+}
+
+fn uptime() -> Option<Duration> {
+    let text = std::fs::read_to_string("/proc/uptime").ok()?;
+    let seconds = text.split('.').next()?.parse().ok()?;
+    Some(Duration::from_secs(seconds))
+}
+
+struct Node {
+    devices: Devices,
+    served: Vec<DiskEntry>,
+    is_booting: bool,
+}
+
+struct Exclusions {
+    paths: Vec<PathBuf>,
+    devices: Vec<DeviceNumber>,
+}
+
+impl Node {
+    fn discover(
+        &self,
+        disks: &[Selector],
+        exclude: &[Selector],
+    ) -> Result<BTreeMap<PathBuf, Outcome>, DiscoverError> {
+        // Each path, and whether a literal path selects it.
+        let mut selected = BTreeMap::<PathBuf, bool>::new();
+        for selector in disks {
+            for path in selector.expand()? {
+                *selected.entry(path).or_default() |= matches!(selector, Selector::Path(_));
+            }
+        }
+        for DiskEntry { path, .. } in self.served.iter().filter(|_| self.is_booting) {
+            if !path.exists() && disks.iter().any(|selector| selector.may_select(path)) {
+                selected.entry(path.clone()).or_default();
+            }
+        }
+        // Expanded last, so that a device that appears in between is not selected without its
+        // exclusion.
+        let mut paths = Vec::new();
+        for selector in exclude {
+            paths.extend(selector.expand()?);
+        }
+        let devices = paths.iter().filter_map(|p| (self.devices.number_of)(p));
+        let devices = devices.collect();
+        let exclusions = Exclusions { paths, devices };
+        let decide = |(path, is_literal): (PathBuf, bool)| {
+            let outcome = self.decide(&path, is_literal, &exclusions);
+            (path, outcome)
+        };
+        Ok(selected.into_iter().map(decide).collect())
+    }
+
+    fn decide(&self, path: &Path, is_literal: bool, exclusions: &Exclusions) -> Outcome {
+        let device = (self.devices.number_of)(path);
+        let is_excluded = |device| exclusions.devices.contains(device);
+        if exclusions.paths.iter().any(|p| p == path) || device.as_ref().is_some_and(is_excluded) {
+            return Outcome::Excluded;
+        }
+        let parent = device.as_ref().map_or(Ok(None), |d| self.devices.parent(d));
+        let refusal = match &parent {
+            Ok(Some(disk)) if is_excluded(disk) => Some(Outcome::Excluded),
+            Ok(Some(_)) if !is_literal => Some(Outcome::Skipped(
+                "patterns do not select partitions; to use it, name it by its path".to_owned(),
+            )),
+            Ok(_) => None,
+            Err(error) => Some(Outcome::Skipped(format!(
+                "cannot tell from sysfs whether it is a partition: {error}"
+            ))),
+        };
+        match (self.is_known(path), refusal) {
+            (true, Some(_)) if parent.is_ok() => Outcome::KnownPartition,
+            (true, _) => Outcome::Known,
+            (false, Some(refusal)) => refusal,
+            (false, None) => adopt(path),
+        }
+    }
+
+    /// Whether this node has served the disk at `path`. Device names may change at a reboot: an
+    /// entry whose disk was found elsewhere says nothing about the device that has its name now.
+    fn is_known(&self, path: &Path) -> bool {
+        let by_path = |d: &DiskEntry| d.path == path && (!d.disk.is_nil() || !path.exists());
+        let by_identity = || {
+            let found = offline::identity(path);
+            found.is_ok_and(|(superblock, _)| self.served.iter().any(|d| d.disk == superblock.disk))
+        };
+        self.served.iter().any(by_path) || (!self.served.is_empty() && by_identity())
+    }
+}
+
+/// Accepts an Ashlar disk, even one that the previous daemon still locks, or formats a blank one.
+fn adopt(path: &Path) -> Outcome {
+    if let Ok((superblock, _)) = offline::identity(path) {
+        return Outcome::Found(superblock.disk);
+    }
+    match offline::format(path, &FormatRequest::default()) {
+        Ok(superblock) => Outcome::Formatted(superblock.disk),
+        Err(error) => {
+            let (text, prefix) = (error.to_string(), format!("{}: ", path.display()));
+            Outcome::Skipped(text.strip_prefix(&prefix).unwrap_or(&text).to_owned())
+        }
+    }
+}
