@@ -1,7 +1,9 @@
 //! `nbd-client`: serves volumes over NBD, and shows what it is doing.
 
+use std::cell::Cell;
 use std::fs::{File, TryLockError};
 use std::net::{IpAddr, SocketAddr};
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -17,6 +19,10 @@ use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand, V
 use nbd_client::client::{Endpoint, Outcome, ServeConfig, VolumeSpec, serve, stats};
 use nbd_client::nbd::TlsMode;
 use nbd_client::node;
+use nbd_client::node::standby::{self, StatusFile};
+
+/// Set in the environment of a process that has handed its devices over and restarted in standby.
+const HANDED_OVER: &str = "ASHLAR_NODE_HANDED_OVER";
 
 /// Volume client of an Ashlar cluster.
 #[derive(Parser, Debug)]
@@ -39,6 +45,8 @@ enum Command {
     Stats(Stats),
     /// Run the node's service, which makes block devices of volumes.
     Node(Node),
+    /// Exit with 0 if a given `node` process serves this node's devices or is in standby.
+    Ready(standby::Ready),
     #[command(flatten)]
     Attachments(node::command::Command),
 }
@@ -74,6 +82,17 @@ struct Node {
     /// Serve metrics, health and readiness over HTTP on this address: /metrics, /healthz, /readyz.
     #[arg(long, value_name = "IP:PORT")]
     metrics: Option<SocketAddr>,
+    /// Use this address if --metrics is taken, as it is by the previous process during a handover.
+    /// If both are taken, run without metrics.
+    #[arg(long, value_name = "IP:PORT", requires = "metrics")]
+    metrics_fallback: Option<SocketAddr>,
+    /// After handing the devices over, wait instead of exiting, and serve them again if the
+    /// successor exits.
+    #[arg(long)]
+    standby: bool,
+    /// Record this process's state in a file for `nbd-client ready`. Each process needs its own.
+    #[arg(long, value_name = "PATH")]
+    status_file: Option<PathBuf>,
     /// This node's address, where clients of other nodes reach this one for volumes that they share. Without it none are.
     #[arg(long, value_name = "IP", env = "ASHLAR_SHARE_IP")]
     share_ip: Option<IpAddr>,
@@ -180,6 +199,10 @@ fn main() -> ExitCode {
                 }
                 Command::Stats(options) => run_stats(&options),
                 Command::Node(options) => run_node(options),
+                Command::Ready(options) => {
+                    runtime()?.block_on(options.probe()).context("not ready")?;
+                    Ok(ExitCode::SUCCESS)
+                }
                 Command::Attachments(command) => {
                     runtime()?.block_on(node::command::run(command))?;
                     Ok(ExitCode::SUCCESS)
@@ -395,11 +418,55 @@ fn run_node(options: Node) -> anyhow::Result<ExitCode> {
         close_timeout: Duration::from_secs(options.close_timeout),
         observer: observer(options.metrics)?,
     };
-    let metrics = options.metrics;
+    let status = options.status_file.map(|path| {
+        StatusFile::create(&path).with_context(|| format!("--status-file {}", path.display()))
+    });
+    let status = status.transpose()?;
+    let set_standby = |standby| status.as_ref().map_or(Ok(()), |file| file.set(standby));
+    let is_stopping = Cell::new(false);
     run_to_end(async {
-        let _served = show(config.observer.as_ref(), metrics).await?;
-        anyhow::Ok(node::run(config, shutdown_signal()?).await?)
+        let signal = shutdown_signal()?;
+        let mut shutdown = std::pin::pin!(async {
+            signal.await;
+            is_stopping.set(true);
+        });
+        if options.standby && std::env::var_os(HANDED_OVER).is_some() {
+            set_standby(true)?;
+            tracing::info!("in standby until the successor exits");
+            tokio::select! {
+                vacant = standby::wait_for_vacancy(&config.state_dir) => {
+                    vacant.context("cannot watch the lock of the state directory")?;
+                }
+                () = &mut shutdown => return Ok(()),
+            }
+        }
+        set_standby(false)?;
+        let observer = config.observer.as_ref();
+        let _served = match show(observer, options.metrics).await {
+            Err(_) if options.metrics_fallback.is_some() => {
+                let fallback = show(observer, options.metrics_fallback).await;
+                fallback.unwrap_or_else(|error| {
+                    tracing::warn!(%error, "both metrics addresses are taken; serving no metrics");
+                    None
+                })
+            }
+            first => first?,
+        };
+        node::run(config, &mut shutdown).await?;
+        if !is_stopping.get() {
+            // A signal that arrived during the handover would be lost in the restart below.
+            let _ = tokio::time::timeout(Duration::from_millis(1), shutdown).await;
+        }
+        anyhow::Ok(())
     })?;
+    if options.standby && !is_stopping.get() {
+        // A new process image releases every lock, socket and thread, exactly as an exit would.
+        let error = std::process::Command::new(std::env::current_exe()?)
+            .args(std::env::args_os().skip(1))
+            .env(HANDED_OVER, "1")
+            .exec();
+        return Err(error).context("cannot restart in standby");
+    }
     Ok(ExitCode::SUCCESS)
 }
 

@@ -62,8 +62,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 /// has failed, and they are answered. If the next process does not wait for so long, it finds in the record that they were.
 const SHARED_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What is said of a device that was passed, until it is served. The chart's `nbd-client.sh` looks for these words: an update that serves nothing is not
-/// to go on to the next node.
+/// The detail of a device that was handed over, until it is served. `nbd-client ready --volumes`
+/// fails meanwhile, so that an update that serves nothing does not go on to the next node.
 pub(super) const NOT_SERVED_YET: &str = "served by the process before, and not yet by this one";
 
 /// How long requests under way are waited for.
@@ -475,8 +475,6 @@ mod tests {
             let detail = attachments.list(Some(volume)).remove(0).detail;
             assert_eq!(detail.contains(NOT_SERVED_YET), was_served, "{detail}");
         }
-        let script = include_str!("../../../charts/ashlar/scripts/nbd-client.sh");
-        assert!(script.contains(NOT_SERVED_YET));
     }
 
     #[test]

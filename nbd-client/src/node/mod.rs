@@ -8,6 +8,7 @@
 //!   `shared`: devices of volumes that other nodes write to, too.
 //! - `attachments`: the attachments and the claims on them. `attach`, `detach`, `resize`: the operations. `probe`: whether a volume may be formatted.
 //! - `service`: gRPC on a unix socket. `command`: its command line.
+//! - `standby`: waiting after a handover, and the readiness probe.
 //!
 //! Architecture invariants:
 //! - The kernel never gets an error from here because this process ends: connections are dropped, and the
@@ -50,6 +51,7 @@ mod run;
 mod service;
 mod shared;
 mod stale;
+pub mod standby;
 #[cfg(test)]
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod test_host;
