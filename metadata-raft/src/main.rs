@@ -1,6 +1,7 @@
 //! A member of the metadata cluster.
 
-use std::collections::BTreeMap;
+mod startup;
+
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,6 +16,8 @@ use metadata_raft::rpc::{BackupOptions, Options, Running, TicketTimes};
 use metadata_raft::{audit_log, metrics};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::{Layer as _, Registry};
+
+use crate::startup::Membership;
 
 /// At the end, time for threads that still write a snapshot or wait for a name server. What is cut off is as after a
 /// crash.
@@ -42,6 +45,19 @@ struct Arguments {
     /// Members of an existing cluster to join: HOST:PORT,...
     #[arg(long, value_delimiter = ',')]
     join: Vec<String>,
+    /// Addresses of all members, HOST:PORT,..., so that all can share one command line: a member
+    /// whose id is not in --bootstrap joins them.
+    #[arg(
+        long,
+        value_delimiter = ',',
+        requires = "bootstrap",
+        conflicts_with = "join"
+    )]
+    peers: Vec<String>,
+    /// If --id is OLD, whose data were lost, join as member NEW with the directory DATA-NEW. May be
+    /// repeated.
+    #[arg(long, value_name = "OLD=NEW", value_parser = startup::parse_new_id, requires = "peers")]
+    new_id: Vec<(u64, u64)>,
     /// Seconds without a node after which the replicas on its disks get others, and volumes that it uses are rebuilt by storage daemons.
     #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u64).range(1..))]
     replace_after: u64,
@@ -64,7 +80,7 @@ struct Arguments {
     ticket_key_rotation: u64,
     /// A new cluster that replaces a lost one: it waits, and takes nothing on, until `ashlar metadata recover` or `ashlar metadata restore`
     /// has filled it. Give it to all members; it has no effect on a cluster that is in use.
-    #[arg(long, env = "ASHLAR_METADATA_RECOVER")]
+    #[arg(long, env = "ASHLAR_METADATA_RECOVER", value_parser = ashlar_platform::boolean::parse)]
     recover: bool,
     /// Directory in which this member keeps backups of the metadata, best on another machine's disks.
     #[arg(long, value_name = "DIR")]
@@ -148,13 +164,27 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
         }
     };
     let tls = arguments.security.open()?;
-    let running = Running::start(Options {
+    let membership = Membership {
         id: arguments.id,
+        data: arguments.data,
+        bootstrap: arguments.bootstrap.into_iter().collect(),
+        join: arguments.join,
+    };
+    let address = arguments.advertise.clone();
+    let address = address.unwrap_or_else(|| arguments.listen.to_string());
+    let membership = membership.resolve(&arguments.new_id, &arguments.peers, &address);
+    tokio::select! {
+        checked = membership.check_later_members(&arguments.peers, tls.as_ref()) => checked?,
+        _ = terminate.recv() => return Ok(()),
+        _ = interrupt.recv() => return Ok(()),
+    }
+    let running = Running::start(Options {
+        id: membership.id,
         listen: arguments.listen,
         advertise: arguments.advertise,
-        data: arguments.data,
-        bootstrap: arguments.bootstrap.into_iter().collect::<BTreeMap<_, _>>(),
-        join: arguments.join,
+        data: membership.data,
+        bootstrap: membership.bootstrap,
+        join: membership.join,
         replace_after: Duration::from_secs(arguments.replace_after),
         local_after: Duration::from_secs(arguments.local_after),
         forget_after: Some(arguments.forget_after)
