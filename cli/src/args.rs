@@ -50,7 +50,7 @@ pub enum Command {
     Dev(commands::dev::DevCommand),
     /// The cluster as a whole
     #[command(subcommand)]
-    Cluster(commands::cluster::ClusterCommand),
+    Cluster(ClusterCommand),
     /// Machines that run a storage daemon
     #[command(subcommand)]
     Node(commands::node::NodeCommand),
@@ -117,6 +117,17 @@ impl Cli {
     pub fn timeout(&self) -> Duration {
         Duration::from_secs(self.timeout.max(1))
     }
+}
+
+/// Subcommands of `ashlar cluster`.
+#[derive(Subcommand, Debug)]
+pub enum ClusterCommand {
+    /// Those that need a connection to the cluster.
+    #[command(flatten)]
+    Connected(commands::cluster::ClusterCommand),
+    /// Check whether an upgrade, a rollback or an uninstall is safe
+    #[command(subcommand)]
+    Preflight(commands::preflight::PreflightCommand),
 }
 
 const EXIT_CODES: &str = "Exit codes: 0 done, 1 error, 2 usage, 3 not found, 4 conflict or failed \

@@ -15,6 +15,7 @@ pub mod modify;
 pub mod node;
 pub mod orphans;
 pub mod pool;
+pub mod preflight;
 pub mod promotion;
 pub mod publication;
 pub mod recovery;
@@ -39,7 +40,7 @@ use ashlar_platform::identity::Tls;
 use clap::CommandFactory as _;
 use futures::future::LocalBoxFuture;
 
-use crate::args::{Cli, Command};
+use crate::args::{Cli, ClusterCommand, Command};
 use crate::client::{self, Metadata};
 use crate::error::{CliError, Result};
 use crate::output::Output;
@@ -76,7 +77,12 @@ pub async fn run(cli: Cli) -> Result<()> {
         }
         Command::Certs(command) => certs::run(command, output),
         Command::ExecDetached { command } => Err(crate::dev::process::exec_detached(command)),
-        Command::Cluster(command) => boxed(cluster::run(command, &mut context(&cli)?)).await,
+        Command::Cluster(ClusterCommand::Preflight(command)) => {
+            boxed(preflight::run(command, context(&cli), output)).await
+        }
+        Command::Cluster(ClusterCommand::Connected(command)) => {
+            boxed(cluster::run(command, &mut context(&cli)?)).await
+        }
         Command::Node(command) => boxed(node::run(command, &mut context(&cli)?)).await,
         Command::Disk(command) => boxed(disk::run(command, &mut context(&cli)?)).await,
         Command::Pool(command) => boxed(pool::run(command, &mut context(&cli)?)).await,

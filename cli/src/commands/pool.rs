@@ -23,6 +23,9 @@ pub enum PoolCommand {
         /// Its settings
         #[command(flatten)]
         spec: SpecArgs,
+        /// Succeed without changing anything if a pool of this name exists
+        #[arg(long)]
+        if_not_exists: bool,
     },
     /// Every pool
     List,
@@ -191,7 +194,17 @@ impl PoolView {
 /// Carries out a command.
 pub async fn run(command: &PoolCommand, context: &mut Context) -> Result<()> {
     match command {
-        PoolCommand::Create { name, spec } => create(name, spec, context).await,
+        PoolCommand::Create {
+            name,
+            spec,
+            if_not_exists,
+        } => {
+            let is_named = |pool: &pb::Pool| pool.name == *name;
+            if *if_not_exists && context.metadata.pools("").await?.iter().any(is_named) {
+                return show(name, context).await;
+            }
+            create(name, spec, context).await
+        }
         PoolCommand::List => list(context).await,
         PoolCommand::Show { name } => show(name, context).await,
         PoolCommand::Update { name, spec } => update(name, spec, context).await,
