@@ -1,6 +1,6 @@
 #!/bin/sh
 # The chart: lint, rendering, schemas of Kubernetes, what the values' schema must refuse, flags and paths against the
-# programs, metrics against their reference, alerts by Prometheus' own tool, the scripts with real programs.
+# programs, metrics against their reference, alerts by Prometheus' own tool, the pods with the real programs.
 # Usage: .ci/chart.sh [DIRECTORY_OF_PROGRAMS]
 set -eu
 cd "$(dirname "$0")/.."
@@ -48,13 +48,13 @@ for values in "" "--values $chart/ci/full-values.yaml"; do
 done
 ok "helm lint, with default and with full values"
 render default || fail "$(cat "$out/default.err")"
-render full --values $chart/ci/full-values.yaml || fail "$(cat "$out/full.err")"
+render full --is-upgrade --values $chart/ci/full-values.yaml || fail "$(cat "$out/full.err")"
 render full-ipv6 --values $chart/ci/full-values.yaml --set ipFamily=IPv6 || fail "$(cat "$out/full-ipv6.err")"
 helm template ashlar $chart --namespace ashlar-system --kube-version 1.31.0 >"$out/oldest.yaml"
 if helm template ashlar $chart --kube-version 1.30.0 >/dev/null 2>&1; then fail "accepted: Kubernetes 1.30"; fi
 # The two commands of docs/kubernetes.md.
 render quick --set 'metadata.persistence.type=hostPath,metadata.persistence.hostPath.nodes={a,b,c}' \
-    --set 'storage.disks={/dev/nvme1n1}' || fail "$(cat "$out/quick.err")"
+    --set 'storage.disks={/dev/disk/by-id/nvme-SAMSUNG_MZQL2*}' || fail "$(cat "$out/quick.err")"
 # One node: only classes whose values say so want more replicas than the pool gives, which could not be placed.
 render one-node --set metadata.members=1,metadata.initialMembers=1,pool.replicas=1 \
     --set 'metadata.persistence.type=hostPath,metadata.persistence.hostPath.nodes={a}' || fail "$(cat "$out/one-node.err")"
@@ -65,8 +65,15 @@ render cert-manager --set certificates.source=certManager || fail "$(cat "$out/c
 render own-certificates --set certificates.source=existing,certificates.hostDirectory=/etc/ashlar/tls \
     --set 'certificates.existingSecrets.metadata=a,certificates.existingSecrets.node=b,certificates.existingSecrets.client=c' \
     --set 'certificates.existingSecrets.controller=d,certificates.existingSecrets.admin=e' || fail "$(cat "$out/own-certificates.err")"
-render insecure --set certificates.enabled=false || fail "$(cat "$out/insecure.err")"
+render insecure --set certificates.enabled=false,metrics.enabled=false || fail "$(cat "$out/insecure.err")"
 ok "helm template, with default, full, IPv6 and the documents' values, and all sources of certificates"
+rm -rf "$out/reused"
+cp -r $chart "$out/reused"
+cp $chart/ci/released-values.yaml "$out/reused/values.yaml"
+helm template ashlar "$out/reused" --namespace ashlar-system --kube-version $version --is-upgrade \
+    --set 'certificates.enabled=false,csi.shares.enabled=true,networkPolicies.enabled=true,networkPolicies.nodeCIDRs={10.0.0.0/8}' \
+    >"$out/reused.yaml" || fail "helm upgrade --reuse-values"
+ok "helm template, with the defaults of the last release"
 helm show values $chart | python3 -c 'import sys, yaml; yaml.safe_load(sys.stdin)'
 helm template ashlar $chart --namespace ashlar-system --kube-version $version --show-only templates/NOTES.txt >/dev/null 2>&1 || true
 
@@ -77,7 +84,7 @@ if .ci/kubernetes-schemas.sh "$out/schemas"; then
         kubeconform -skip SnapshotMetadataService -strict -summary -schema-location "$out/schemas/{{ .ResourceKind }}{{ .KindSuffix }}.json" "$@"
     }
     conform "$out/default.yaml" "$out/full.yaml" "$out/full-ipv6.yaml" "$out/quick.yaml" "$out/oldest.yaml" \
-        "$out/own-certificates.yaml" "$out/insecure.yaml" || fail "kubeconform"
+        "$out/own-certificates.yaml" "$out/insecure.yaml" "$out/reused.yaml" || fail "kubeconform"
     ok "kubeconform -strict, custom resources included"
     sed 's/maxSurge/maxSurges/' "$out/default.yaml" >"$out/wrong.yaml"
     if conform "$out/wrong.yaml" >/dev/null; then fail "kubeconform accepts a misspelt field"; fi
@@ -127,6 +134,8 @@ refused "existingSecrets.admin is needed" --set certificates.source=existing
 refused "storage.dataTls needs certificates.enabled" --set storage.dataTls=true,certificates.enabled=false
 refused "encryption.vault.address is needed" --set encryption.vault.audience=vault
 refused "encryption.vault.caCert is needed" --set encryption.vault.audience=vault,encryption.vault.address=https://vault:8200
+refused "needs Kubernetes 1.36" --set csi.preventPodSchedulingIfMissing=true --kube-version 1.35.0
+refused "dnsPorts" --set 'networkPolicies.dnsPorts={0}'
 refused "needs metrics.enabled" --set metrics.enabled=false,metrics.serviceMonitor.enabled=true
 refused "prometheusRule.enabled needs metrics.enabled" --set metrics.enabled=false,metrics.prometheusRule.enabled=true
 refused "needs snapshots.enabled" --set snapshotMetadata.enabled=true
@@ -141,6 +150,9 @@ ok "least privilege, hand-over and persistence are as they must be"
 
 python3 .ci/chart_upgrades.py $chart $version "$out/default.yaml" || fail "upgrades"
 ok "an upgrade that would break what runs is refused, by what is in the cluster"
+
+python3 .ci/chart_settings.py $chart $version || fail "settings"
+ok "hooks, accounts, network policies and scheduling follow the values"
 
 # --- metrics ---
 python3 .ci/chart_metrics.py docs/metrics.md "$out/full.yaml" "$out" || fail "metrics of rules and dashboards"
@@ -164,15 +176,21 @@ python3 .ci/chart_flags.py "$programs" "$out/default.yaml" "$out/full.yaml" "$ou
     docs/backup.md docs/dashboard.md docs/encryption.md docs/kubernetes.md docs/operations.md docs/security.md docs/shared-filesystems.md \
     docs/storage-class.md docs/traces.md docs/troubleshooting.md docs/runbooks/*.md README.md CONTRIBUTING.md ||
     fail "flags and paths"
-for wrong in 's/--capacity-ownerref-level/--capacity-owner-level/' 's/--data-listen=/--data-listens=/' 's/storage.sh, run/storages.sh, run/' 's/--endpoint=unix:\/\/\/csi/--endpoint=unix:\/\/\/cis/'; do
+for wrong in 's/--capacity-ownerref-level/--capacity-owner-level/' 's/--data-listen=/--data-listens=/' 's/, --volumes]/, --volume]/' 's/--endpoint=unix:\/\/\/csi/--endpoint=unix:\/\/\/cis/'; do
     sed "$wrong" "$out/default.yaml" >"$out/wrong.yaml"
     if python3 .ci/chart_flags.py "$programs" "$out/wrong.yaml" >/dev/null; then fail "not noticed: $wrong"; fi
 done
 ok "every flag and path is known to the programs"
 
 if command -v shellcheck >/dev/null; then
-    shellcheck $chart/scripts/*.sh .ci/chart*.sh .ci/kubernetes-schemas.sh .ci/install-*.sh || fail "shellcheck"
+    shellcheck .ci/chart*.sh .ci/kubernetes-schemas.sh .ci/install-*.sh || fail "shellcheck"
     ok "shellcheck"
 fi
-.ci/chart_scripts.sh "$programs"
+
+# --- the pods run ---
+unshare --net --pid --mount-proc --fork ip link add br0 type bridge 2>/dev/null || skip "the chart's pods: no namespaces"
+render pods --is-upgrade --set 'metadata.persistence.type=hostPath,metadata.persistence.hostPath.nodes={node-1,node-2,node-3}' \
+    --set 'storage.disks={/dev/disk/by-id/nvme-MODEL_*},storage.exclude={/dev/nvme2n1}' || fail "$(cat "$out/pods.err")"
+python3 .ci/chart_pods.py "$programs" "$out/pods.yaml" || fail "the pods"
+ok "the rendered pods run with the real programs"
 echo "chart: $passed passed"

@@ -2,10 +2,10 @@
 
 Usage: chart_flags.py DIRECTORY_OF_PROGRAMS RENDERED.yaml... [-- DOCUMENT.md...]
 
-- Every subcommand and flag, in containers' arguments, in the chart's scripts, and in the documents' examples, is
+- Every subcommand and flag, in containers' arguments and probes, and in the documents' examples, is
   known to the program (its --help, and that of its subcommands).
 - Every flag of a sidecar is in its source, at the version that the chart pins.
-- Every program that a container names is one of ours and in the Dockerfile; every script is in the ConfigMap.
+- Every program that a container names is one of ours and in the Dockerfile.
 - Every absolute path among a container's arguments and variables lies under one of its mounts.
 
 What charts/ashlar/ci/pending.txt lists is announced and not there yet: it is reported as skipped.
@@ -28,7 +28,7 @@ BESIDE = {("csi-driver",): {"rotate-key", "share-server"}}
 FLAG = r"^ +(?:-\w, )?(--[a-z0-9-]+)"
 CHART = pathlib.Path("charts/ashlar")
 # Programs of the base image.
-BASE = {"/bin/sh", "/bin/chown"}
+BASE = {"/bin/chown"}
 # Of the container itself, and of the image.
 OWN_PATHS = ("/dev/termination-log", "/etc/ssl/certs/ca-certificates.crt")
 
@@ -120,37 +120,6 @@ def report(where, program, path, what):
         problems.append(f"{where}: `{' '.join(path)}` does not know {what}")
 
 
-def commands_in(text):
-    """Command lines of our programs in a shell script, each as words, in the order of the text."""
-    text = re.sub(r"\\\n", " ", text)
-    for line in text.splitlines():
-        line = line.strip()
-        if line.startswith("#") or line.startswith("echo ") or "refuse \"" in line and "ashlar" not in line.split("refuse")[0]:
-            continue
-        line = line.split(" || refuse")[0]
-        for match in re.finditer(r"(?:^|\$\(|exec |until |if |! |=|then |do )(" + "|".join(PROGRAMS) + r") ([^|&;<>)]*)", line):
-            words = re.sub(r"\s2$", "", match.group(2).rstrip())
-            # A variable is a value, whatever it holds; "$@" stays, for the caller.
-            words = re.sub(r"\$\{?[A-Za-z_]\w*(:-[^}]*)?\}?", "VALUE", words)
-            yield [match.group(1), *shlex.split(words)]
-    for match in re.finditer(r'set -- ((?:"?\$@"? )?--.*)', text):
-        words = re.sub(r"\$\{?[A-Za-z_]\w*\}?", "VALUE", match.group(1))
-        yield ["set", *shlex.split(words)]
-
-
-@functools.lru_cache(maxsize=None)
-def script(name):
-    """Command lines of a script, and the one that gets the script's own arguments."""
-    lines = list(commands_in((CHART / "scripts" / name).read_text()))
-    receiver = next((line for line in lines if line[0] != "set" and "$@" in line), None)
-    for line in lines:
-        words = [w for w in line if w != "$@"]
-        if line[0] == "set":
-            words = [w for w in receiver if w != "$@"] + words[1:]
-        check(f"scripts/{name}", words)
-    return receiver
-
-
 def containers(documents):
     for document in documents:
         template = (document.get("spec") or {}).get("template") or {}
@@ -168,7 +137,7 @@ def check_sidecar(where, container):
             problems.append(f"{where}: {name} {tag} does not know --{flag}")
 
 
-def check_container(where, container, scripts):
+def check_container(where, container):
     command = container.get("command")
     if not command:
         check_sidecar(where, container)
@@ -181,17 +150,13 @@ def check_container(where, container, scripts):
     program = pathlib.PurePath(command[0]).name
     if program in PROGRAMS:
         check(where, [program, *command[1:], *arguments])
-    if program == "sh":
-        name = pathlib.PurePath(command[1]).name
-        if name not in scripts:
-            problems.append(f"{where}: runs {command[1]}, which is not in the ConfigMap")
-            return
-        receiver = script(name)
-        if arguments:
-            if receiver is None:
-                problems.append(f"{where}: has arguments, but {name} passes none on")
-            else:
-                check(where, [w for w in receiver if w != "$@"] + arguments)
+    probes = [container.get(kind, {}) for kind in ("startupProbe", "readinessProbe", "livenessProbe")]
+    for probe in (p["exec"]["command"] for p in probes if "exec" in p):
+        if probe[0] in known - BASE:
+            check(where, [pathlib.PurePath(probe[0]).name, *probe[1:]])
+        else:
+            problems.append(f"{where}: probes with {probe[0]}, which is not one of the programs")
+        arguments += probe[1:]
     mounts = [m["mountPath"] for m in container.get("volumeMounts", [])]
     texts = arguments + command[1:] + [str(e.get("value", "")) for e in container.get("env", [])]
     for text in texts:
@@ -239,11 +204,10 @@ def main():
     count = 0
     for file in arguments:
         loaded = [d for d in yaml.safe_load_all(pathlib.Path(file).read_text()) if d]
-        scripts = next(d["data"] for d in loaded if d["kind"] == "ConfigMap" and d["metadata"]["name"].endswith("-scripts"))
         for document, container in containers(loaded):
             count += 1
             where = f"{document['kind']} {document['metadata']['name']}, container {container['name']}"
-            check_container(where, container, set(scripts))
+            check_container(where, container)
     for document in documents:
         check_document(document)
     check_dockerfile()

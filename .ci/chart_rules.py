@@ -6,6 +6,11 @@ import sys
 
 import yaml
 
+CLUSTER_SCOPED = {
+    "CSIDriver", "ClusterRole", "ClusterRoleBinding", "PersistentVolume", "PriorityClass", "SnapshotMetadataService",
+    "StorageClass", "VolumeGroupSnapshotClass", "VolumeSnapshotClass",
+}
+
 problems = []
 
 
@@ -26,6 +31,7 @@ def check_rbac(document):
 def check_pod(name, kind, spec):
     tokens = spec.get("automountServiceAccountToken")
     require(tokens is False or name.endswith("csi-controller"), f"{name}: has a token of the Kubernetes API")
+    host_paths = {v["name"] for v in spec.get("volumes", []) if "hostPath" in v}
     for container in spec.get("initContainers", []) + spec["containers"]:
         where = f"{name}/{container['name']}"
         security = container.get("securityContext", {})
@@ -33,7 +39,9 @@ def check_pod(name, kind, spec):
         if not security.get("privileged"):
             require(security.get("allowPrivilegeEscalation") is False, f"{where}: may escalate")
             require(security["capabilities"]["drop"] == ["ALL"], f"{where}: keeps capabilities")
-        require("requests" in container.get("resources", {}) or container["name"] in ("guard", "own-directory"),
+            on_host = host_paths & {m["name"] for m in container.get("volumeMounts", [])}
+            require(not on_host or "seLinuxOptions" in security, f"{where}: SELinux denies it {on_host}")
+        require("requests" in container.get("resources", {}) or container["name"] == "own-directory",
                 f"{where}: requests no resources")
         if spec.get("hostNetwork"):
             require(not container.get("ports"), f"{where}: declares a port on the host's network")
@@ -41,7 +49,7 @@ def check_pod(name, kind, spec):
     allowed = {"storage-daemon", "nbd-client", "csi-driver", "share-server"}
     require(set(privileged) <= allowed, f"{name}: privileged {privileged}")
     require(not privileged or kind in ("DaemonSet", "Pod"), f"{name}: privileged, and no DaemonSet")
-    for volume in spec["volumes"]:
+    for volume in spec.get("volumes", []):
         secret = volume.get("secret", {})
         require(not secret.get("secretName", "").endswith("-ca"), f"{name}: gets the key that signs all certificates")
         require(not secret or secret.get("defaultMode") == 0o440, f"{name}: everybody in the pod may read {volume['name']}")
@@ -56,9 +64,11 @@ def check_nbd_client(document):
     require(update["type"] == "RollingUpdate", "nbd-client: not a rolling update")
     require(update["rollingUpdate"] == {"maxSurge": 1, "maxUnavailable": 0}, "nbd-client: no hand-over")
     spec = document["spec"]["template"]["spec"]
+    require("--standby" in spec["containers"][0]["args"], "nbd-client: an old pod would take the devices back")
     require(spec["hostNetwork"], "nbd-client: not on the host's network")
     kinds = {v["name"]: next(k for k in v if k != "name") for v in spec["volumes"]}
     require(kinds["state"] == kinds["run"] == "hostPath", "nbd-client: its state does not outlive the pod")
+    require(kinds["pod"] == "emptyDir", "nbd-client: two pods share a status file")
     require("livenessProbe" not in spec["containers"][0], "nbd-client: a probe could kill it")
 
 
@@ -77,6 +87,8 @@ def check(path):
     roles = {(d["kind"], d["metadata"]["name"]) for d in documents if d["kind"] in ("Role", "ClusterRole")}
     for document in documents:
         kind, name = document["kind"], document["metadata"]["name"]
+        namespace = None if kind in CLUSTER_SCOPED else "ashlar-system"
+        require(document["metadata"].get("namespace") == namespace, f"{kind} {name}: its namespace is not {namespace}")
         if kind in ("Role", "ClusterRole"):
             check_rbac(document)
         if kind in ("RoleBinding", "ClusterRoleBinding"):
@@ -113,7 +125,11 @@ def check(path):
             member = document["spec"]["template"]["spec"]["containers"][0]
             port = next(p["containerPort"] for p in member["ports"] if p["name"] == "grpc")
             variables = {e["name"]: e.get("value") for e in member["env"]}
-            require(variables.get("PORT") == str(port), "metadata: asks another port whether it is ready")
+            probe = member["readinessProbe"].get("exec")
+            require(not probe or f"--metadata=127.0.0.1:{port}" in probe["command"], "metadata: probes another port")
+            on_host = any(d["kind"] == "PersistentVolume" for d in documents)
+            labelled = "seLinuxOptions" in document["spec"]["template"]["spec"]["securityContext"]
+            require(labelled == on_host, "metadata: needs SELinux options exactly when its data are on a host path")
             backups = "AWS_ENDPOINT_URL" in variables
             require(("SSL_CERT_DIR" in variables) == backups, "metadata: an authority of one's own cannot sign for an S3 server")
             require(("SSL_CERT_FILE" in variables) == backups, "metadata: only an authority of one's own can sign for an S3 server")

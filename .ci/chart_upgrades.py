@@ -14,7 +14,11 @@ import threading
 import yaml
 
 CHART, VERSION, RENDERED = sys.argv[1:]
-GROUPS = {"/api/v1": {"secrets": "Secret", "services": "Service"}, "/apis/apps/v1": {"daemonsets": "DaemonSet"}}
+GROUPS = {
+    "/api/v1": {"configmaps": "ConfigMap", "secrets": "Secret", "services": "Service"},
+    "/apis/apps/v1": {"daemonsets": "DaemonSet", "deployments": "Deployment"},
+}
+SCRIPTS = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "ashlar-scripts"}, "data": {"storage.sh": "exit 0\n"}}
 SHARE = {"metadata": {"name": "ashlar-share-a", "labels": {"csi.ashlar.io/share": "csi.ashlar.io"}}}
 
 # What an upgrade says, and why it is refused; nothing: it is not.
@@ -39,6 +43,7 @@ def installed():
 
 
 objects = {"secrets": [], "services": [], "daemonsets": list(installed())}
+controller_arguments: list[str] = []
 
 
 class Api(http.server.BaseHTTPRequestHandler):
@@ -50,6 +55,11 @@ class Api(http.server.BaseHTTPRequestHandler):
             resources = [{"name": n, "kind": k, "namespaced": True, "verbs": ["get", "list"]} for n, k in GROUPS[path].items()]
             group = path.removeprefix("/apis/").removeprefix("/api/")
             code, answer = 200, {"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": group, "resources": resources}
+        elif path.endswith("/configmaps/ashlar-scripts"):
+            code, answer = 200, SCRIPTS
+        elif path.endswith("/deployments/ashlar-csi-controller"):
+            template = {"spec": {"containers": [{"args": controller_arguments}, {"name": "sidecar"}]}}
+            code, answer = 200, {"apiVersion": "apps/v1", "kind": "Deployment", "spec": {"template": template}}
         elif plural in objects:
             group, kind = next((g, kinds[plural]) for g, kinds in GROUPS.items() if plural in kinds)
             version = group.removeprefix("/apis/").removeprefix("/api/")
@@ -86,6 +96,17 @@ def main():
             if bool(why) == (done.returncode == 0) or why not in done.stderr:
                 print(f"WRONG {setting}: {done.stderr.strip() or 'accepted'}")
                 problems += 1
+    rendered = yaml.safe_load_all(upgrade(server, "csi.shares.enabled=true").stdout)
+    if not any(d and d.get("data") == SCRIPTS["data"] for d in rendered):
+        print("WRONG an upgrade deletes the scripts that the pods of an older release run")
+        problems += 1
+    objects["services"] = []
+    for was_on, value, is_on in (False, "auto", False), (True, "auto", True), (False, "true", True), (True, "false", False):
+        controller_arguments[:] = ["--pod-failover"] if was_on else []
+        done = upgrade(server, f"csi.podFailover.enabled={value}")
+        if done.returncode != 0 or ("- --pod-failover" in done.stdout) != is_on:
+            print(f"WRONG csi.podFailover.enabled={value}, on before: {was_on}: {done.stderr.strip()}")
+            problems += 1
     sys.exit(bool(problems))
 
 

@@ -338,24 +338,6 @@ rm /tmp/luks
 END
 ok "ashlar-node has what its programs start: $spawned"
 
-# The charts' scripts and probes run in these images: what they call must be there.
-for image in ashlar ashlar-node; do
-    case $image in
-    ashlar) scripts="disks storage metadata hooks" ;;
-    ashlar-node) scripts="nbd-client" ;;
-    esac
-    from localhost/$image
-    for script in $scripts; do
-        # Words in the place of a command, if this machine has such a program.
-        sed -E 's/#.*//' "charts/ashlar/scripts/$script.sh" | grep -oE '(^ *|[|;&(`!] *|(if|then|do|while|until|else|exec) +)[a-z][a-z0-9_-]*' |
-            grep -oE '[a-z0-9_-]+$' | sort -u | while read -r word; do
-            path=$(env which "$word" 2>/dev/null) || continue
-            case $path in /bin/* | /usr/bin/* | /sbin/* | /usr/sbin/*) echo "command -v $word >/dev/null || { echo 'there is no $word'; exit 1; }" ;; esac
-        done
-    done | inside || fail "a script of the chart calls a program that $image lacks"
-done
-ok "both images have what the chart's scripts call"
-
 if [ "$mode" = compile ]; then
     for image in ashlar ashlar-node; do
         buildah push --quiet "localhost/$image" "oci-archive:$destination/$image.tar:$image" >/dev/null

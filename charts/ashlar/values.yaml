@@ -122,18 +122,18 @@ storage:
   cacheMiBPerDisk: 128
   # Most that rebuilds bring to a disk per second, as in 200MiB; "0": no limit.
   rebuildBandwidth: "0"
-  # In a rolling update: how long to wait for a node's replicas to be in sync before going on to the next one. A daemon that the metadata cluster
-  # does not hear is waited for without a limit.
+  # In a rolling update: seconds without progress after which a node stops waiting for replicas of volumes that are not
+  # open, and for unserved disks that hold no replicas. Rebuilds are awaited without a limit.
   resyncWaitSeconds: 600
   # RollingUpdate: an upgrade replaces the daemons by itself, node by node, but in all groups at the same time. OnDelete: one by one, when you
   # delete their pods (docs/kubernetes.md, "Upgrade"). Empty: OnDelete with several groups, whose nodes may have replicas of the same volumes.
   updateStrategy: ""
-  # The disks of every group that has no list of its own: paths or globs, as /dev/nvme[1-9]n1 or
-  # /dev/disk/by-id/nvme-*. Only blank disks are formatted (zeroes in the first and last MiB, not in use): one with
-  # partitions, a file system or anything else is left alone, and the log of the init container "disks" says so.
-  # With none, add disks by `ashlar disk add`.
+  # The disks of every group that has no list of its own: paths or patterns, as /dev/disk/by-id/nvme-SAMSUNG_MZQL2*.
+  # Every blank match is formatted, so name the model: a broad pattern also matches new volumes of other storage drivers.
+  # Patterns never select partitions. Disks in use, or with data in the first or last MiB, are skipped, and the log of the
+  # init container "disks" says why. With none, add disks by `ashlar disk add`.
   disks: []
-  # Paths or globs that are never taken.
+  # Paths or patterns that are never taken. Excluding a disk excludes its partitions.
   exclude: []
   # Directories of the node that hold disks in files (for tests).
   extraHostPaths: []
@@ -143,7 +143,7 @@ storage:
       nodeSelector:
         ashlar.io/storage: "true"
       # Instead of storage.disks and storage.exclude; a list may be empty.
-      # disks: [/dev/nvme1n1]
+      # disks: [/dev/disk/by-id/nvme-SAMSUNG_MZQL2*]
       # exclude: []
       # Labels of the node, for failure domains and the selectors of pools. The zone is added by itself where
       # Kubernetes (1.35 and newer) tells pods; before, set topology.kubernetes.io/zone per group.
@@ -182,7 +182,7 @@ nbdClient:
     requests:
       cpu: 250m
       memory: 256Mi
-  # The nodes that may use volumes; all by default. The CSI node service runs on the same ones: see csi.node.
+  # The nodes that may use volumes; all by default. The CSI node service follows this selector and affinity.
   nodeSelector: {}
   affinity: {}
   tolerations:
@@ -197,8 +197,16 @@ csi:
   maxVolumesPerNode: 128
   # Free space as objects, so that the scheduler knows it.
   storageCapacity: true
+  # Keep pods with Ashlar volumes off nodes without the driver. Needs Kubernetes 1.36 with the feature gate
+  # VolumeLimitScaling, and an autoscaler that simulates CSINode objects: docs/kubernetes.md, "Nodes without the driver".
+  preventPodSchedulingIfMissing: false
   # How often kubelet asks for the limit of volumes again (used by Kubernetes 1.34 and newer); 0: never.
   nodeAllocatableUpdatePeriodSeconds: 60
+  # Move pods off a node that both Kubernetes and Ashlar have lost: docs/pod-failover.md.
+  podFailover:
+    # true, false or auto. auto: on for a new install; an upgrade keeps what the release has.
+    # Tools that only render the chart (Argo CD) always look like a new install: set true or false there.
+    enabled: auto
   # File systems on several nodes (ReadWriteMany with volumeMode: Filesystem): an NFS server per volume, in a pod that the controller makes.
   # The controller may then make pods in the release's namespace: docs/kubernetes.md, "Shared file systems".
   shares:
@@ -358,6 +366,21 @@ hooks:
   nodeSelector: {}
   tolerations: []
 
+# Annotations of each component's ServiceAccount, for example for a cloud's workload identity.
+serviceAccounts:
+  metadata: { annotations: {} }
+  storage: { annotations: {} }
+  nbdClient: { annotations: {} }
+  csiNode: { annotations: {} }
+  csiController: { annotations: {} }
+  hooks: { annotations: {} }
+
+# SELinux context of the unprivileged containers that use host paths: the CSI node sidecars, and metadata with
+# persistence.type hostPath. Nodes without SELinux ignore it. null: the runtime's default.
+seLinuxOptions:
+  type: spc_t
+  level: s0
+
 priorityClasses:
   # Make NAME-controller, and NAME-node if no class is named for node; classes that are named are used instead.
   create: true
@@ -372,6 +395,10 @@ networkPolicies:
   # Addresses of the nodes: storage-daemon and nbd-client use the host's network. Cilium takes no node for one of these unless its own value
   # policyCIDRMatchMode is nodes: without it all of them would be cut off from the metadata.
   nodeCIDRs: []
+  # Ports of the DNS pods and of the API server's endpoints, not of their Services. OpenShift's DNS uses 5353; the API
+  # server of MicroK8s uses 16443.
+  dnsPorts: [53]
+  apiServerPorts: [443, 6443]
   # Who may read metrics: peers of a NetworkPolicy.
   metricsFrom:
     - namespaceSelector:

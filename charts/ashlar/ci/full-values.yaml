@@ -37,7 +37,7 @@ storage:
   groups:
     - name: nvme
       nodeSelector: { disks: nvme }
-      disks: ["/dev/nvme[1-9]n1", /dev/disk/by-id/nvme-extra-*]
+      disks: ["/dev/disk/by-id/nvme-SAMSUNG_MZQL2*_S64[A-F]*", /dev/disk/by-id/nvme-extra-*]
       exclude: [/dev/nvme3n1]
       labels: { tier: fast, topology.kubernetes.io/zone: a }
       tolerations: [{ key: storage, operator: Equal, value: only, effect: NoExecute, tolerationSeconds: 60 }]
@@ -52,6 +52,7 @@ csi:
   kubeletDir: /var/lib/k0s/kubelet
   maxVolumesPerNode: 0
   nodeAllocatableUpdatePeriodSeconds: 60
+  preventPodSchedulingIfMissing: true
   shares: { enabled: true }
   controller: { replicas: 3 }
   node: { nodeSelector: { volumes: "yes" } }
@@ -84,7 +85,8 @@ backups: { enabled: true, secretName: backups }
 snapshotMetadata: { enabled: true, tlsSecretName: snapshot-metadata, caCert: "-----BEGIN CERTIFICATE-----", audience: backup, port: 443 }
 upgrade: { force: true }
 uninstall: { force: true }
-networkPolicies: { enabled: true, nodeCIDRs: [10.0.0.0/16, "fd00::/8"] }
+networkPolicies: { enabled: true, nodeCIDRs: [10.0.0.0/16, "fd00::/8"], dnsPorts: [53, 5353], apiServerPorts: [16443] }
+serviceAccounts: { metadata: { annotations: { example.com/role: backups } } }
 metrics:
   enabled: true
   serviceMonitor: { enabled: true, interval: 15s, labels: { release: prometheus } }

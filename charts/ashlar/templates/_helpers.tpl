@@ -136,9 +136,17 @@ securityContext:
     type: RuntimeDefault
 {{- end -}}
 
-{{/* Restarts pods when a script changes. */}}
-{{- define "ashlar.scriptsChecksum" -}}
-checksum/scripts: {{ (.Files.Glob "scripts/*").AsConfig | sha256sum }}
+{{/* For unprivileged containers that use host paths, which SELinux denies to the default type. */}}
+{{- define "ashlar.seLinux" -}}
+{{- with .Values.seLinuxOptions -}}
+seLinuxOptions:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end -}}
+
+{{/* Labels of the nodes that run the CSI node service, as JSON. It needs nbd-client beside it. */}}
+{{- define "ashlar.driverNodes" -}}
+{{- merge dict (.Values.csi.node.nodeSelector | default dict) (.Values.nbdClient.nodeSelector | default dict) | toJson -}}
 {{- end -}}
 
 {{- define "ashlar.env.pod" -}}

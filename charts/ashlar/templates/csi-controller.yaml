@@ -7,6 +7,7 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ $name }}-csi-controller
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "ashlar.labels" . | nindent 4 }}
     app.kubernetes.io/component: csi-controller
@@ -27,7 +28,7 @@ spec:
         {{- end }}
     spec:
       serviceAccountName: {{ $name }}-csi-controller
-      # The sidecars need it; the driver does for shared file systems only.
+      # The sidecars need it; the driver does for pod failover and RWX file systems.
       automountServiceAccountToken: true
       {{- include "ashlar.priorityClass" (list . "controller") | nindent 6 }}
       {{- include "ashlar.pullSecrets" . | nindent 6 }}
@@ -57,8 +58,17 @@ spec:
             {{- if .Values.metrics.enabled }}
             - --metrics={{ include "ashlar.any" . }}:{{ .Values.metrics.ports.csi }}
             {{- end }}
-            {{- if $c.shares.enabled }}
+            {{- $podFailover := include "ashlar.podFailover" . }}
+            {{- if or $c.shares.enabled $podFailover }}
             - --kubernetes=https://kubernetes.default.svc
+            {{- end }}
+            {{- if $podFailover }}
+            - --pod-failover
+            {{- if not $c.shares.enabled }}
+            - --no-shares
+            {{- end }}
+            {{- end }}
+            {{- if $c.shares.enabled }}
             - --share-pod=/etc/ashlar/share/pod.json
             - --share-clients=app.kubernetes.io/instance={{ .Release.Name }},app.kubernetes.io/component=nbd-client
             {{- end }}
@@ -111,6 +121,10 @@ spec:
             - --enable-capacity
             # The Deployment owns the capacity objects: pod, ReplicaSet, Deployment.
             - --capacity-ownerref-level=2
+            # There is one object per node and class. The default rate is one write per second.
+            - --kube-api-capacity-qps=50
+            - --kube-api-capacity-burst=300
+            - --capacity-threads=8
             {{- end }}
             {{- end }}
             {{- if eq $sidecar "snapshotter" }}
@@ -217,6 +231,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ $name }}-csi-controller
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "ashlar.labels" . | nindent 4 }}
 spec:

@@ -5,6 +5,7 @@ apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   name: {{ $name }}-csi-node
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "ashlar.labels" . | nindent 4 }}
     app.kubernetes.io/component: csi-node
@@ -38,7 +39,9 @@ spec:
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       {{- end }}
-      {{- include "ashlar.scheduling" $c.node | nindent 6 }}
+      {{- /* A driver that registers on a node without nbd-client would attract pods that cannot mount. */}}
+      {{- $nodes := dict "nodeSelector" (include "ashlar.driverNodes" . | fromJson) "affinity" ($c.node.affinity | default .Values.nbdClient.affinity) "tolerations" $c.node.tolerations }}
+      {{- include "ashlar.scheduling" $nodes | nindent 6 }}
       containers:
         - name: csi-driver
           image: {{ include "ashlar.image" (list . "node") }}
@@ -118,6 +121,7 @@ spec:
               drop: [ALL]
             seccompProfile:
               type: RuntimeDefault
+            {{- include "ashlar.seLinux" . | nindent 12 }}
           resources:
             {{- toYaml $c.sidecars.resources | nindent 12 }}
           volumeMounts:
@@ -141,6 +145,7 @@ spec:
               drop: [ALL]
             seccompProfile:
               type: RuntimeDefault
+            {{- include "ashlar.seLinux" . | nindent 12 }}
           resources:
             {{- toYaml $c.sidecars.resources | nindent 12 }}
           volumeMounts:

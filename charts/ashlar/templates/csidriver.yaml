@@ -13,6 +13,9 @@ spec:
   seLinuxMount: true
   storageCapacity: {{ .Values.csi.storageCapacity }}
   volumeLifecycleModes: [Persistent]
+  {{- if .Values.csi.preventPodSchedulingIfMissing }}
+  preventPodSchedulingIfMissing: true
+  {{- end }}
   {{- if semverCompare ">=1.34.0-0" .Capabilities.KubeVersion.Version }}
   {{- with .Values.csi.nodeAllocatableUpdatePeriodSeconds }}
   nodeAllocatableUpdatePeriodSeconds: {{ . }}

@@ -1,18 +1,34 @@
 {{- $name := include "ashlar.fullname" . }}
 {{- $hooks := list }}
-{{- if .Values.pool.create }}{{ $hooks = append $hooks (dict "name" "post-install" "events" "post-install,post-upgrade" "force" false) }}{{ end }}
-{{- if .Values.upgrade.check }}
-{{- $hooks = append $hooks (dict "name" "pre-upgrade" "events" "pre-upgrade" "force" .Values.upgrade.force) }}
-{{- /* A rollback runs the hooks as they were rendered for the release that it goes back to: no value can change what they do. */}}
-{{- $hooks = append $hooks (dict "name" "pre-rollback" "events" "pre-rollback" "force" false) }}
+{{- $members := printf "--members=%d" (int .Values.metadata.members) }}
+{{- with .Values.pool }}
+{{- if .create }}
+{{- /* The leader creates the first pool only after every member has started; the timeout covers that wait. */}}
+{{- $args := list "--timeout=600" "pool" "create" .name "--if-not-exists" (printf "--replicas=%d" (int .replicas)) (printf "--failure-domain=%s" .failureDomain) }}
+{{- $hooks = append $hooks (dict "name" "post-install" "events" "post-install,post-upgrade" "args" $args) }}
 {{- end }}
-{{- if .Values.uninstall.check }}{{ $hooks = append $hooks (dict "name" "pre-delete" "events" "pre-delete" "force" .Values.uninstall.force) }}{{ end }}
+{{- end }}
+{{- $preflight := list "--timeout=20" "cluster" "preflight" }}
+{{- if .Values.upgrade.check }}
+{{- /* Argo CD renders every sync as an install, and would run this hook before the first one, when no cluster exists. */}}
+{{- if .Release.IsUpgrade }}
+{{- $args := concat $preflight (list "upgrade" $members) (ternary (list "--force") list .Values.upgrade.force) }}
+{{- $hooks = append $hooks (dict "name" "pre-upgrade" "events" "pre-upgrade" "args" $args) }}
+{{- end }}
+{{- /* A rollback runs the hooks as they were rendered for the release that it goes back to: no value can change what they do. */}}
+{{- $hooks = append $hooks (dict "name" "pre-rollback" "events" "pre-rollback" "args" (concat $preflight (list "rollback" $members))) }}
+{{- end }}
+{{- if .Values.uninstall.check }}
+{{- $args := concat $preflight (list "uninstall") (ternary (list "--force") list .Values.uninstall.force) }}
+{{- $hooks = append $hooks (dict "name" "pre-delete" "events" "pre-delete" "args" $args) }}
+{{- end }}
 {{- range $hook := $hooks }}
 ---
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: {{ $name }}-{{ $hook.name }}
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "ashlar.labels" $ | nindent 4 }}
     app.kubernetes.io/component: hook
@@ -22,11 +38,11 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   backoffLimit: 2
-  # What hooks.sh refuses for good: Helm's user need not wait for two more tries.
+  # A usage error (2) or a final refusal (4) is not worth a retry.
   podFailurePolicy:
     rules:
       - action: FailJob
-        onExitCodes: { operator: In, values: [10] }
+        onExitCodes: { operator: In, values: [2, 4] }
   activeDeadlineSeconds: 900
   template:
     metadata:
@@ -52,34 +68,18 @@ spec:
         - name: {{ $hook.name }}
           image: {{ include "ashlar.image" (list $ "daemons") }}
           imagePullPolicy: {{ $.Values.image.pullPolicy }}
-          command: [/bin/sh, /scripts/hooks.sh, {{ $hook.name }}]
+          command: [/usr/local/bin/ashlar]
+          args: {{ toJson $hook.args }}
+          terminationMessagePolicy: FallbackToLogsOnError
           {{- include "ashlar.restricted" $ | nindent 10 }}
           env:
             {{- include "ashlar.env.metadata" $ | nindent 12 }}
-            - name: FORCE
-              value: {{ $hook.force | quote }}
-            {{- if has $hook.name (list "pre-upgrade" "pre-rollback") }}
-            - name: MEMBERS
-              value: {{ $.Values.metadata.members | quote }}
-            {{- end }}
-            {{- if eq $hook.name "post-install" }}
-            - name: POOL
-              value: {{ $.Values.pool.name | quote }}
-            - name: REPLICAS
-              value: {{ $.Values.pool.replicas | quote }}
-            - name: FAILURE_DOMAIN
-              value: {{ $.Values.pool.failureDomain }}
-            {{- end }}
           resources:
             {{- toYaml $.Values.hooks.resources | nindent 12 }}
+      {{- if $.Values.certificates.enabled }}
           volumeMounts:
-            - name: scripts
-              mountPath: /scripts
-              readOnly: true
             {{- include "ashlar.tlsMount" $ | nindent 12 }}
       volumes:
-        - name: scripts
-          configMap:
-            name: {{ $name }}-scripts
         {{- include "ashlar.tlsVolume" (list $ "admin") | nindent 8 }}
+      {{- end }}
 {{- end }}

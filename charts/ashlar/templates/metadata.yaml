@@ -4,6 +4,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-metadata
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "ashlar.labels" . | nindent 4 }}
     app.kubernetes.io/component: metadata
@@ -30,6 +31,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}-metadata
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "ashlar.labels" . | nindent 4 }}
     app.kubernetes.io/component: metadata
@@ -54,7 +56,6 @@ spec:
         app.kubernetes.io/component: metadata
       annotations:
         kubectl.kubernetes.io/default-container: metadata-raft
-        {{- include "ashlar.scriptsChecksum" . | nindent 8 }}
         {{- with $m.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
@@ -67,6 +68,9 @@ spec:
       securityContext:
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
+        {{- if eq $m.persistence.type "hostPath" }}
+        {{- include "ashlar.seLinux" . | nindent 8 }}
+        {{- end }}
       {{- if not $m.affinity }}
       affinity:
         podAntiAffinity:
@@ -84,8 +88,8 @@ spec:
             matchLabels:
               {{- include "ashlar.selector" (list . "metadata") | nindent 14 }}
       {{- include "ashlar.scheduling" $m | nindent 6 }}
+      {{- if eq $m.persistence.type "hostPath" }}
       initContainers:
-        {{- if eq $m.persistence.type "hostPath" }}
         # fsGroup does not apply to host paths.
         - name: own-directory
           image: {{ include "ashlar.image" (list . "daemons") }}
@@ -103,78 +107,25 @@ spec:
           volumeMounts:
             - name: data
               mountPath: /var/lib/ashlar/metadata
-        {{- end }}
-        # A member that lost its directory must not come back under its old id: it could vote twice.
-        - name: guard
-          image: {{ include "ashlar.image" (list . "daemons") }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
-          command: [/bin/sh, /scripts/metadata.sh, guard]
-          {{- include "ashlar.restricted" . | nindent 10 }}
-          env: &metadataEnv
-            {{- include "ashlar.env.pod" . | nindent 12 }}
-            {{- include "ashlar.env.metadata" . | nindent 12 }}
-            - name: MEMBER_ID
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
-            - name: INITIAL_MEMBERS
-              value: {{ $m.initialMembers | quote }}
-            {{- with $m.newIds }}
-            - name: NEW_IDS
-              value: "{{ range $pod, $id := . }}{{ $pod }}={{ int64 $id }} {{ end }}"
-            {{- end }}
-            - name: BOOTSTRAP
-              value: {{ include "ashlar.bootstrap" . | quote }}
-            - name: DATA
-              value: /var/lib/ashlar/metadata/raft
-            - name: PORT
-              value: {{ $m.port | quote }}
-            {{- if and .Values.backups.enabled .Values.backups.secretName }}
-            {{- range $variable := list "AWS_ENDPOINT_URL" "AWS_REGION" "AWS_ACCESS_KEY_ID" "AWS_SECRET_ACCESS_KEY" }}
-            - name: {{ $variable }}
-              valueFrom:
-                secretKeyRef:
-                  name: {{ $.Values.backups.secretName }}
-                  key: {{ $variable }}
-                  optional: true
-            {{- end }}
-            # Who may sign for the S3 server: the image's authorities, and what certificates the secret has. Either variable alone would replace the image's.
-            - name: SSL_CERT_FILE
-              value: /etc/ssl/certs/ca-certificates.crt
-            - name: SSL_CERT_DIR
-              value: /etc/ashlar/backup
-            {{- end }}
-          resources: &guardResources
-            requests: { cpu: 10m, memory: 32Mi }
-            limits: { memory: 128Mi }
-          volumeMounts: &metadataMounts
-            - name: data
-              mountPath: /var/lib/ashlar/metadata
-            - name: scripts
-              mountPath: /scripts
-              readOnly: true
-            {{- include "ashlar.tlsMount" . | nindent 12 }}
-            {{- if and $m.dashboard.enabled $m.dashboard.tokenSecretName }}
-            - name: dashboard-token
-              mountPath: /etc/ashlar/dashboard
-              readOnly: true
-            {{- end }}
-            {{- if .Values.backups.enabled }}
-            # The socket between `ashlar backup` and its nbd-client.
-            - name: tmp
-              mountPath: /tmp
-            {{- if .Values.backups.secretName }}
-            - name: backups
-              mountPath: /etc/ashlar/backup
-              readOnly: true
-            {{- end }}
-            {{- end }}
+      {{- end }}
       containers:
         - name: metadata-raft
           image: {{ include "ashlar.image" (list . "daemons") }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          command: [/bin/sh, /scripts/metadata.sh, run]
+          command: [/usr/local/bin/metadata-raft]
+          terminationMessagePolicy: FallbackToLogsOnError
           args:
+            - --id=$(MEMBER_ID)
+            - --data=/var/lib/ashlar/metadata/raft
+            - --bootstrap={{ include "ashlar.bootstrap" . }}
+            - --peers={{ include "ashlar.members" . }}
+            {{- range $old, $new := $m.newIds }}
+            - --new-id={{ $old }}={{ int64 $new }}
+            {{- end }}
+            {{- if eq .Values.logLevel "info" }}
+            # At info, the Raft library logs every heartbeat.
+            - --log=info,openraft=warn
+            {{- end }}
             - --listen={{ include "ashlar.any" . }}:{{ $m.port }}
             - --replace-after={{ int64 $m.replaceAfterSeconds }}
             - --local-after={{ int64 ($m.localAfterSeconds | default 600) }}
@@ -197,7 +148,28 @@ spec:
           {{- /* nbd-client needs io_uring, which runtimes forbid. */}}
           {{- $seccomp := ternary "Unconfined" "RuntimeDefault" .Values.backups.enabled }}
           {{- include "ashlar.restricted" . | replace "RuntimeDefault" $seccomp | nindent 10 }}
-          env: *metadataEnv
+          env:
+            {{- include "ashlar.env.pod" . | nindent 12 }}
+            {{- include "ashlar.env.metadata" . | nindent 12 }}
+            - name: MEMBER_ID
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
+            {{- if and .Values.backups.enabled .Values.backups.secretName }}
+            {{- range $variable := list "AWS_ENDPOINT_URL" "AWS_REGION" "AWS_ACCESS_KEY_ID" "AWS_SECRET_ACCESS_KEY" }}
+            - name: {{ $variable }}
+              valueFrom:
+                secretKeyRef:
+                  name: {{ $.Values.backups.secretName }}
+                  key: {{ $variable }}
+                  optional: true
+            {{- end }}
+            # Who may sign for the S3 server: the image's authorities, and what certificates the secret has. Either variable alone would replace the image's.
+            - name: SSL_CERT_FILE
+              value: /etc/ssl/certs/ca-certificates.crt
+            - name: SSL_CERT_DIR
+              value: /etc/ashlar/backup
+            {{- end }}
           ports:
             - name: grpc
               containerPort: {{ $m.port }}
@@ -227,17 +199,34 @@ spec:
             {{- else }}
             # A leader is known, and this member reaches it.
             exec:
-              command: [/bin/sh, /scripts/metadata.sh, ready]
+              command: [/usr/local/bin/ashlar, "--metadata=127.0.0.1:{{ $m.port }}", --timeout=4, cluster, status]
             {{- end }}
             periodSeconds: 5
             timeoutSeconds: 6
           resources:
             {{- toYaml $m.resources | nindent 12 }}
-          volumeMounts: *metadataMounts
+          volumeMounts:
+            - name: data
+              mountPath: /var/lib/ashlar/metadata
+            {{- include "ashlar.tlsMount" . | nindent 12 }}
+            {{- if and $m.dashboard.enabled $m.dashboard.tokenSecretName }}
+            - name: dashboard-token
+              mountPath: /etc/ashlar/dashboard
+              readOnly: true
+            {{- end }}
+            {{- if .Values.backups.enabled }}
+            # The socket between `ashlar backup` and its nbd-client.
+            - name: tmp
+              mountPath: /tmp
+            {{- if .Values.backups.secretName }}
+            - name: backups
+              mountPath: /etc/ashlar/backup
+              readOnly: true
+            {{- end }}
+            {{- end }}
+      {{- if or .Values.certificates.enabled .Values.backups.enabled (and $m.dashboard.enabled $m.dashboard.tokenSecretName) }}
       volumes:
-        - name: scripts
-          configMap:
-            name: {{ $name }}-scripts
+      {{- end }}
         {{- include "ashlar.tlsVolume" (list . "metadata") | nindent 8 }}
         {{- if and $m.dashboard.enabled $m.dashboard.tokenSecretName }}
         - name: dashboard-token
@@ -321,6 +310,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ $name }}-metadata
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "ashlar.labels" . | nindent 4 }}
 spec:

@@ -8,6 +8,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-{{ $component }}-metrics
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "ashlar.labels" $ | nindent 4 }}
     app.kubernetes.io/component: {{ $component }}
@@ -32,6 +33,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   name: {{ $name }}
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "ashlar.labels" . | nindent 4 }}
     {{- with .Values.metrics.serviceMonitor.labels }}
@@ -62,6 +64,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: {{ $name }}
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "ashlar.labels" . | nindent 4 }}
     {{- with .Values.metrics.prometheusRule.labels }}
@@ -76,6 +79,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $name }}-dashboard
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "ashlar.labels" . | nindent 4 }}
     {{- with .Values.metrics.dashboard.labels }}

@@ -5,6 +5,7 @@ apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   name: {{ $name }}-nbd-client
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "ashlar.labels" . | nindent 4 }}
     app.kubernetes.io/component: nbd-client
@@ -24,11 +25,10 @@ spec:
       labels:
         {{- include "ashlar.labels" . | nindent 8 }}
         app.kubernetes.io/component: nbd-client
+      {{- with $n.podAnnotations }}
       annotations:
-        {{- include "ashlar.scriptsChecksum" . | nindent 8 }}
-        {{- with $n.podAnnotations }}
         {{- toYaml . | nindent 8 }}
-        {{- end }}
+      {{- end }}
     spec:
       serviceAccountName: {{ $name }}-nbd-client
       automountServiceAccountToken: false
@@ -43,11 +43,19 @@ spec:
         - name: nbd-client
           image: {{ include "ashlar.image" (list . "node") }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          command: [/bin/sh, /scripts/nbd-client.sh, run]
+          command: [/usr/local/bin/nbd-client, node]
           args:
             - --node=$(NODE_NAME)
             - --threads={{ $n.threads }}
             - --share-ip=$(POD_IP)
+            - --state-dir={{ $n.stateDir }}
+            - --socket={{ $n.runDir }}/nbd.sock
+            - --standby
+            - --status-file=/run/ashlar-pod/status
+            {{- if .Values.metrics.enabled }}
+            - --metrics={{ include "ashlar.own" . }}:{{ .Values.metrics.ports.nbdClient }}
+            - --metrics-fallback={{ include "ashlar.own" . }}:{{ .Values.metrics.ports.nbdClientNext }}
+            {{- end }}
           securityContext:
             # Block devices, kernel modules, generic netlink.
             privileged: true
@@ -56,25 +64,17 @@ spec:
           env:
             {{- include "ashlar.env.pod" . | nindent 12 }}
             {{- include "ashlar.env.metadata" . | nindent 12 }}
-            - name: STATE_DIR
-              value: {{ $n.stateDir }}
-            - name: SOCKET
+            - name: ASHLAR_NBD_SOCKET
               value: {{ $n.runDir }}/nbd.sock
-            - name: METRICS
-              {{- if .Values.metrics.enabled }}
-              value: "{{ include "ashlar.own" . }}:{{ .Values.metrics.ports.nbdClient }} {{ include "ashlar.own" . }}:{{ .Values.metrics.ports.nbdClientNext }}"
-              {{- else }}
-              value: ""
-              {{- end }}
           startupProbe:
             exec:
-              command: [/bin/sh, /scripts/nbd-client.sh, ready]
+              command: [/usr/local/bin/nbd-client, ready, --status-file=/run/ashlar-pod/status]
             periodSeconds: 2
             timeoutSeconds: 10
             failureThreshold: 150
           readinessProbe:
             exec:
-              command: [/bin/sh, /scripts/nbd-client.sh, ready, served]
+              command: [/usr/local/bin/nbd-client, ready, --status-file=/run/ashlar-pod/status, --volumes]
             periodSeconds: 5
             timeoutSeconds: 10
           # No liveness probe: killing it because metadata or replicas are slow would only make I/O wait longer.
@@ -90,9 +90,8 @@ spec:
               mountPath: {{ $n.stateDir }}
             - name: run
               mountPath: {{ $n.runDir }}
-            - name: scripts
-              mountPath: /scripts
-              readOnly: true
+            - name: pod
+              mountPath: /run/ashlar-pod
             {{- include "ashlar.tlsMount" . | nindent 12 }}
       volumes:
         - name: dev
@@ -110,7 +109,8 @@ spec:
           hostPath:
             path: {{ $n.runDir }}
             type: DirectoryOrCreate
-        - name: scripts
-          configMap:
-            name: {{ $name }}-scripts
+        - name: pod
+          emptyDir:
+            medium: Memory
+            sizeLimit: 1Mi
         {{- include "ashlar.tlsVolume" (list . "client") | nindent 8 }}

@@ -8,6 +8,7 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: {{ $name }}-metadata
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "ashlar.labels" . | nindent 4 }}
 spec:
@@ -39,6 +40,7 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: {{ $name }}-{{ $component }}
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "ashlar.labels" $ | nindent 4 }}
 spec:
@@ -87,12 +89,14 @@ spec:
     - ports:
         - port: {{ regexFind "[0-9]+$" . | default "80" | int }}
     {{- end }}
-    # Names.
+    # DNS.
     - ports:
-        - port: 53
+        {{- range $.Values.networkPolicies.dnsPorts | default (list 53) }}
+        - port: {{ . }}
           protocol: UDP
-        - port: 53
+        - port: {{ . }}
           protocol: TCP
+        {{- end }}
     {{- if and (has $component (list "csi-node" "share-server")) $.Values.encryption.vault.port }}
     # Vault, wherever it is.
     - ports:
@@ -101,8 +105,9 @@ spec:
     {{- if eq $component "csi-controller" }}
     # The Kubernetes API, whose address differs from cluster to cluster.
     - ports:
-        - port: 443
-        - port: 6443
+        {{- range $.Values.networkPolicies.apiServerPorts | default (list 443 6443) }}
+        - port: {{ . }}
+        {{- end }}
     {{- if $.Values.csi.shares.enabled }}
     - to:
         - podSelector:

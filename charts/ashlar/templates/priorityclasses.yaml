@@ -28,6 +28,7 @@ apiVersion: v1
 kind: ResourceQuota
 metadata:
   name: {{ include "ashlar.fullname" . }}-node
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "ashlar.labels" . | nindent 4 }}
 spec:

@@ -5,6 +5,7 @@
 {{- if .Values.snapshots.enabled }}{{ $roles = append $roles "snapshotter" }}{{ end }}
 {{- if .Values.snapshotMetadata.enabled }}{{ $roles = append $roles "snapshot-metadata" }}{{ end }}
 {{- if .Values.csi.shares.enabled }}{{ $roles = append $roles "shares" }}{{ end }}
+{{- if include "ashlar.podFailover" . }}{{ $roles = append $roles "pod-failover" }}{{ end }}
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -149,6 +150,35 @@ rules:
     resources: [nodes]
     verbs: [get]
 {{- end }}
+{{- if has "pod-failover" $roles }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $name }}-pod-failover
+  labels:
+    {{- include "ashlar.labels" . | nindent 4 }}
+rules:
+  - apiGroups: [""]
+    resources: [nodes]
+    verbs: [get, list, watch]
+  - apiGroups: [""]
+    resources: [persistentvolumes, persistentvolumeclaims]
+    verbs: [get]
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [list, delete]
+  # Removes fenced volumes from a node's volumesInUse, and marks a pod Failed before its deletion.
+  - apiGroups: [""]
+    resources: [nodes/status, pods/status]
+    verbs: [patch]
+  - apiGroups: [storage.k8s.io]
+    resources: [volumeattachments]
+    verbs: [get, list, watch, patch, delete]
+  - apiGroups: [events.k8s.io]
+    resources: [events]
+    verbs: [create, patch]
+{{- end }}
 {{- range $role := $roles }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -170,6 +200,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ $name }}-{{ $role }}
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "ashlar.labels" $ | nindent 4 }}
 rules:
@@ -181,13 +212,13 @@ rules:
   # Servers of shared file systems: their pods, a stable address for each, and where it leads.
   - apiGroups: [""]
     resources: [pods]
-    verbs: [get, list, create, delete]
+    verbs: [get, list, watch, create, delete]
   - apiGroups: [""]
     resources: [services]
-    verbs: [get, list, create, patch, delete]
+    verbs: [get, list, watch, create, patch, delete]
   - apiGroups: [discovery.k8s.io]
     resources: [endpointslices]
-    verbs: [get, list, create, patch, delete]
+    verbs: [get, list, watch, create, patch, delete]
   {{- end }}
   {{- if and (eq $role "provisioner") $.Values.csi.storageCapacity }}
   - apiGroups: [storage.k8s.io]
@@ -206,6 +237,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: {{ $name }}-{{ $role }}
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "ashlar.labels" $ | nindent 4 }}
 roleRef:

@@ -1,11 +1,17 @@
-{{- range $component := list "metadata" "storage" "nbd-client" "csi-node" "csi-controller" "hooks" }}
+{{- $keys := dict "metadata" "metadata" "storage" "storage" "nbd-client" "nbdClient" "csi-node" "csiNode" "csi-controller" "csiController" "hooks" "hooks" }}
+{{- range $component, $key := $keys }}
 ---
 apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ include "ashlar.fullname" $ }}-{{ $component }}
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "ashlar.labels" $ | nindent 4 }}
+  {{- with dig $key "annotations" dict ($.Values.serviceAccounts | default dict) }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
 # Only the pod of the CSI controller speaks to the Kubernetes API.
 automountServiceAccountToken: false
 {{- end }}

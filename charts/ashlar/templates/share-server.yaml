@@ -5,6 +5,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $name }}-share-server
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "ashlar.labels" . | nindent 4 }}
 data:

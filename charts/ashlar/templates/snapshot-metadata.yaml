@@ -5,6 +5,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-snapshot-metadata
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "ashlar.labels" . | nindent 4 }}
     app.kubernetes.io/component: csi-controller

@@ -9,6 +9,7 @@ apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   name: {{ $name }}-storage-{{ $group.name }}
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "ashlar.labels" $ | nindent 4 }}
     app.kubernetes.io/component: storage
@@ -32,7 +33,6 @@ spec:
         ashlar.io/storage-group: {{ $group.name }}
       annotations:
         kubectl.kubernetes.io/default-container: storage-daemon
-        {{- include "ashlar.scriptsChecksum" $ | nindent 8 }}
         {{- with $s.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
@@ -67,21 +67,23 @@ spec:
         - name: disks
           image: {{ include "ashlar.image" (list $ "daemons") }}
           imagePullPolicy: {{ $.Values.image.pullPolicy }}
-          command: [/bin/sh, /scripts/disks.sh]
+          command: [/usr/local/bin/storage-daemon, discover]
+          args:
+            - --data-dir={{ $s.dataDir }}
+            - --disk-list=/run/ashlar-pod/disks
+            - --skipped-log=/dev/termination-log
+            {{- range $disks }}
+            - {{ printf "--disk=%s" . | quote }}
+            {{- end }}
+            {{- range $exclude }}
+            - {{ printf "--exclude=%s" . | quote }}
+            {{- end }}
           securityContext: &storageSecurity
             # Block devices of the node.
             privileged: true
             runAsUser: 0
             readOnlyRootFilesystem: true
           env:
-            - name: DISKS
-              value: {{ join " " $disks | quote }}
-            - name: EXCLUDE
-              value: {{ join " " $exclude | quote }}
-            - name: DATA_DIR
-              value: {{ $s.dataDir }}
-            - name: LIST
-              value: /run/ashlar-disks/list
             - name: ASHLAR_LOG
               value: {{ $.Values.logLevel | quote }}
           resources:
@@ -91,11 +93,8 @@ spec:
               mountPath: /dev
             - name: data
               mountPath: {{ $s.dataDir }}
-            - name: list
-              mountPath: /run/ashlar-disks
-            - name: scripts
-              mountPath: /scripts
-              readOnly: true
+            - name: pod
+              mountPath: /run/ashlar-pod
             {{- include "ashlar.tlsMount" $ | nindent 12 }}
             {{- range $i, $path := $s.extraHostPaths }}
             - name: extra-{{ $i }}
@@ -105,10 +104,14 @@ spec:
         - name: storage-daemon
           image: {{ include "ashlar.image" (list $ "daemons") }}
           imagePullPolicy: {{ $.Values.image.pullPolicy }}
-          command: [/bin/sh, /scripts/storage.sh, run]
+          command: [/usr/local/bin/storage-daemon, serve]
           args:
             - --node-name=$(NODE_NAME)
             - --data-dir={{ $s.dataDir }}
+            - --zone=$(ZONE)
+            - --disk-list=/run/ashlar-pod/disks
+            - --ready-socket=/run/ashlar-pod/ready.sock
+            - --resync-wait={{ int64 $s.resyncWaitSeconds }}
             - --admin-listen={{ include "ashlar.own" $ }}:{{ $s.adminPort }}
             - --data-listen={{ include "ashlar.own" $ }}:{{ $s.dataPort }}
             - --cache-mib={{ $s.cacheMiBPerDisk }}
@@ -127,10 +130,6 @@ spec:
             {{- include "ashlar.env.pod" $ | nindent 12 }}
             {{- include "ashlar.env.zone" $ | nindent 12 }}
             {{- include "ashlar.env.metadata" $ | nindent 12 }}
-            - name: LIST
-              value: /run/ashlar-disks/list
-            - name: RESYNC_WAIT_SECONDS
-              value: {{ $s.resyncWaitSeconds | quote }}
           livenessProbe:
             # Kubernetes has no certificate to ask over gRPC.
             {{- if $.Values.metrics.enabled }}
@@ -146,8 +145,8 @@ spec:
             failureThreshold: 6
           readinessProbe:
             exec:
-              command: [/bin/sh, /scripts/storage.sh, ready]
-            periodSeconds: 10
+              command: [/usr/local/bin/storage-daemon, ready, --socket=/run/ashlar-pod/ready.sock]
+            periodSeconds: 5
             timeoutSeconds: 30
           resources:
             {{- toYaml (default $s.resources $group.resources) | nindent 12 }}
@@ -161,13 +160,10 @@ spec:
           hostPath:
             path: {{ $s.dataDir }}
             type: DirectoryOrCreate
-        - name: list
+        - name: pod
           emptyDir:
             medium: Memory
             sizeLimit: 4Mi
-        - name: scripts
-          configMap:
-            name: {{ $name }}-scripts
         {{- include "ashlar.tlsVolume" (list $ "node") | nindent 8 }}
         {{- range $i, $path := $s.extraHostPaths }}
         - name: extra-{{ $i }}

@@ -40,6 +40,9 @@
 {{- if and .Values.encryption.vault.audience (hasPrefix "https:" .Values.encryption.vault.address) (not .Values.encryption.vault.caCert) }}
 {{- fail "encryption.vault.caCert is needed with encryption.vault.audience: who signed the certificate of encryption.vault.address" }}
 {{- end }}
+{{- if and .Values.csi.preventPodSchedulingIfMissing (semverCompare "<1.36.0-0" .Capabilities.KubeVersion.Version) }}
+{{- fail "csi.preventPodSchedulingIfMissing needs Kubernetes 1.36 or newer" }}
+{{- end }}
 {{- $names := list }}
 {{- range .Values.storage.groups }}
 {{- if has .name $names }}

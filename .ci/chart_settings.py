@@ -1,0 +1,106 @@
+"""Checks that values take effect in the rendered chart. Usage: chart_settings.py CHART KUBERNETES_VERSION"""
+
+import subprocess
+import sys
+from typing import Any
+
+import yaml
+
+CHART, VERSION = sys.argv[1:]
+
+Object = dict[str, Any]
+Release = dict[tuple[str, str], Object]
+
+problems: list[str] = []
+
+
+def render(*settings: str, upgrade: bool = False) -> Release:
+    """The objects of a release, by kind and name."""
+    command = ["helm", "template", "ashlar", CHART, "--kube-version", VERSION]
+    command += [f"--set={setting}" for setting in ("certificates.enabled=false", *settings)]
+    command += ["--is-upgrade"] if upgrade else []
+    text = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
+    return {(d["kind"], d["metadata"]["name"]): d for d in yaml.safe_load_all(text) if d}
+
+
+def expect(what: str, actual: object, expected: object) -> None:
+    if actual != expected:
+        problems.append(f"{what}: {actual!r}, expected {expected!r}")
+
+
+def pod(release: Release, kind: str, name: str) -> Object:
+    spec: Object = release[kind, f"ashlar-{name}"]["spec"]["template"]["spec"]
+    return spec
+
+
+def check_hooks() -> None:
+    # Argo CD runs pre-install and pre-upgrade hooks before it has created any other object.
+    jobs = [job for (kind, _), job in render().items() if kind == "Job"]
+    events = {e for job in jobs for e in job["metadata"]["annotations"]["helm.sh/hook"].split(",")}
+    expect("hooks of an install", events, {"post-install", "post-upgrade", "pre-rollback", "pre-delete"})
+    for force in False, True:
+        release = render(f"upgrade.force={force}".lower(), f"uninstall.force={force}".lower(), upgrade=True)
+        flag = ["--force"] if force else []
+        for job, arguments in [
+            ("pre-upgrade", ["upgrade", "--members=3", *flag]),
+            ("pre-rollback", ["rollback", "--members=3"]),
+            ("pre-delete", ["uninstall", *flag]),
+        ]:
+            expect(job, pod(release, "Job", job)["containers"][0]["args"][2:], ["preflight", *arguments])
+
+
+def check_disks() -> None:
+    release = render("storage.disks={/dev/a*,/dev/b}", "storage.exclude={/dev/a1}", "storage.resyncWaitSeconds=7200")
+    storage = pod(release, "DaemonSet", "storage-default")
+    selectors = ["--disk=/dev/a*", "--disk=/dev/b", "--exclude=/dev/a1"]
+    expect("disk selectors", storage["initContainers"][0]["args"][-3:], selectors)
+    expect("resync wait", "--resync-wait=7200" in storage["containers"][0]["args"], True)
+
+
+def check_accounts() -> None:
+    names = {"nbdClient": "nbd-client", "csiNode": "csi-node", "csiController": "csi-controller"}
+    names |= {name: name for name in ("metadata", "storage", "hooks")}
+    release = render(*(f"serviceAccounts.{key}.annotations.role={key}" for key in names))
+    for key, name in names.items():
+        expect(name, release["ServiceAccount", f"ashlar-{name}"]["metadata"].get("annotations"), {"role": key})
+
+
+def check_network_policies() -> None:
+    def egress_ports(*settings: str) -> set[int]:
+        release = render("networkPolicies.enabled=true", "networkPolicies.nodeCIDRs={10.0.0.0/8}", *settings)
+        rules = release["NetworkPolicy", "ashlar-csi-controller"]["spec"]["egress"]
+        return {port["port"] for rule in rules if "to" not in rule for port in rule["ports"]}
+
+    expect("default egress", egress_ports(), {53, 443, 6443})
+    custom = egress_ports("networkPolicies.dnsPorts={5353}", "networkPolicies.apiServerPorts={16443}")
+    expect("custom egress", custom, {5353, 16443})
+
+
+def check_scheduling() -> None:
+    release = render("nbdClient.nodeSelector.a=b", "csi.node.nodeSelector.c=d", "csi.preventPodSchedulingIfMissing=true")
+    nodes = {"a": "b", "c": "d"}
+    expect("nodes of the driver", pod(release, "DaemonSet", "csi-node")["nodeSelector"], nodes)
+    expect("CSIDriver", release["CSIDriver", "csi.ashlar.io"]["spec"].get("preventPodSchedulingIfMissing"), True)
+    capacities = [capacity for (kind, _), capacity in release.items() if kind == "CSIStorageCapacity"]
+    covered = {c["storageClassName"]: c["nodeTopology"]["matchLabels"] for c in capacities}
+    expect("static capacity", covered, {"ashlar": nodes, "ashlar-single": nodes})
+    provisioner = pod(release, "Deployment", "csi-controller")["containers"][1]
+    expect("capacity rate", "--kube-api-capacity-qps=50" in provisioner["args"], True)
+    release = render("csi.storageCapacity=false", "seLinuxOptions=null")
+    expect("capacity without tracking", any(kind == "CSIStorageCapacity" for kind, _ in release), False)
+    expect("SELinux options set to null", "seLinuxOptions" in str(release), False)
+
+
+def check_pod_failover() -> None:
+    for settings, flags in ((), ["--pod-failover", "--no-shares"]), (("csi.podFailover.enabled=false",), []):
+        release = render(*settings)
+        arguments = pod(release, "Deployment", "csi-controller")["containers"][0]["args"]
+        expect(f"flags with {settings}", [a for a in arguments if a in ("--pod-failover", "--no-shares")], flags)
+        expect(f"role with {settings}", ("ClusterRole", "ashlar-pod-failover") in release, bool(flags))
+
+
+for check in check_pod_failover, check_hooks, check_disks, check_accounts, check_network_policies, check_scheduling:
+    check()
+for problem in problems:
+    print(f"WRONG {problem}")
+sys.exit(bool(problems))
