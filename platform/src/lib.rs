@@ -4,6 +4,7 @@
 //! Architecture invariant: no other crate opens files or sockets on the data path, reads the clock or
 //! draws random numbers; engines receive time as [`clock::Time`] and ask for I/O with commands.
 
+pub mod boolean;
 pub mod boot;
 pub mod buffer;
 pub mod clock;

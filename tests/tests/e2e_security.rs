@@ -206,12 +206,22 @@ fn tls_and_plain_text_do_not_mix_and_nothing_starts_without_a_word() {
             ],
         ),
     ] {
-        let ended = Command::new(binary(program)).args(args).output().unwrap();
-        let text = said(&ended);
-        assert!(
-            text.contains("--tls-dir") && text.contains("--insecure"),
-            "{program}: {text}"
-        );
+        let refusal = |insecure: Option<&str>| {
+            let mut command = Command::new(binary(program));
+            command
+                .args(&args)
+                .envs(insecure.map(|value| ("ASHLAR_INSECURE", value)));
+            said(&command.output().unwrap())
+        };
+        for insecure in [None, Some("false "), Some("false\r")] {
+            let text = refusal(insecure);
+            assert!(
+                text.contains("--tls-dir") && text.contains("--insecure"),
+                "{program}: {text}"
+            );
+        }
+        let text = refusal(Some("disabled"));
+        assert!(text.contains("expected true or false"), "{program}: {text}");
     }
     assert!(!scratch.exists(), "something was made before");
 }

@@ -13,7 +13,7 @@ pub struct Security {
     #[arg(long, value_name = "DIR", env = "ASHLAR_TLS_DIR")]
     pub tls_dir: Option<PathBuf>,
     /// Speak without TLS: whoever reaches the port may do everything. For development, or a network of its own.
-    #[arg(long, env = "ASHLAR_INSECURE", value_parser = clap::builder::FalseyValueParser::new())]
+    #[arg(long, env = "ASHLAR_INSECURE", value_parser = crate::boolean::parse)]
     pub insecure: bool,
 }
 
