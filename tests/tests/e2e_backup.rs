@@ -3,12 +3,14 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use std::io::Write as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use ashlar_tests::e2e::{
-    Cluster, ClusterSpec, Export, NbdClient, S3Server, binary, catch, wait_until,
+    Cluster, ClusterSpec, Export, NbdClient, S3Server, binary, catch, faulty_s3, wait_until,
 };
 use serde_json::Value;
 
@@ -195,6 +197,10 @@ fn backups_in_a_directory_survive_everything_that_they_should() {
     let backups = round(&world, "one");
     restore_and_compare(&world, &backups, "copy");
     a_copy_that_nobody_has_attached_is_backed_up(&world, &backups[1].1);
+    for path in files(&directory).iter().chain([&directory]) {
+        let mode = std::fs::metadata(path).unwrap().mode();
+        assert_eq!(mode & 0o077, 0, "{} is not private", path.display());
+    }
 
     let wrong = World {
         key: cluster.scratch("other-key"),
@@ -456,4 +462,51 @@ fn backups_in_an_s3_server_restore_exactly() {
         cluster: &cluster,
     };
     assert_eq!(nobody.code(&["list"]), 5);
+}
+
+#[test]
+fn a_backup_succeeds_exactly_when_an_unusual_s3_store_has_its_manifest() {
+    let cluster = Cluster::up(ClusterSpec {
+        members: 1,
+        ..ClusterSpec::default()
+    });
+    let Some(server) = S3Server::start(&cluster, "bucket") else {
+        return;
+    };
+    cluster.volume("one", "4MiB", 3);
+    let key = cluster.scratch("key");
+    std::fs::write(&key, [5; 32]).unwrap();
+    let behind = |prefix: &str, endpoint: String| World {
+        cluster: &cluster,
+        url: format!("s3://bucket/{prefix}"),
+        key: key.clone(),
+        environment: [
+            server.environment(),
+            vec![("AWS_ENDPOINT_URL".into(), endpoint)],
+        ]
+        .concat(),
+    };
+    let create = ["create", "--volume", "one"];
+    let puts = |head: &str, what: &str| head.starts_with("put ") && head.contains(what);
+
+    let always = faulty_s3(&server, move |head| puts(head, "/volumes/").then_some(409));
+    let world = behind("conflicts", always);
+    assert_eq!((world.code(&create), world.listed()), (5, 0));
+
+    // The first write of the description, and of the manifest, meets a conflict.
+    let seen = [AtomicU32::new(0), AtomicU32::new(0)];
+    let once = faulty_s3(&server, move |head| {
+        let object = ["/ashlar-repository", "/volumes/"]
+            .iter()
+            .position(|o| puts(head, o))?;
+        (seen[object].fetch_add(1, Ordering::Relaxed) == 0).then_some(409)
+    });
+    let unconditional = faulty_s3(&server, |head| {
+        head.contains("if-none-match").then_some(501)
+    });
+    for world in [behind("conflict", once), behind("plain", unconditional)] {
+        world.ok(&create);
+        assert_eq!(world.listed(), 1);
+        world.ok(&["verify"]);
+    }
 }

@@ -20,8 +20,10 @@ fn ready(cluster: &Cluster, volume: &str) -> usize {
 }
 
 /// There is one of each volume, and both are of one point in time.
-fn check_backups(cluster: &Cluster, url: &str) {
-    let backups = cluster.json(&["backup", "list", "--from", url]);
+fn check_backups(cluster: &Cluster, url: &str, key: &str) {
+    let without_key = cluster.ashlar(&["backup", "list", "--from", url]);
+    assert_eq!(without_key.status.code(), Some(2), "they are encrypted");
+    let backups = cluster.json(&["backup", "list", "--from", url, "--key-file", key]);
     assert_eq!(backups.as_array().unwrap().len(), 2, "{backups}");
     assert_eq!(backups[0]["schedule"], "away");
     let [one, other] = [0_usize, 1].map(|i| {
@@ -57,19 +59,16 @@ fn schedules_run_each_minute_keep_the_newest_and_outlive_their_leader() {
     ]);
     let directory = cluster.scratch("repository");
     let url = format!("file://{}", directory.display());
-    cluster.ok(&[
-        "schedule",
-        "create",
-        "away",
-        "--cron",
-        every,
-        "--labels",
-        "app=x",
-        "--keep",
-        "1",
-        "--backup-to",
-        &url,
-    ]);
+    let key = cluster.scratch("key");
+    std::fs::write(&key, [5; 32]).unwrap();
+    let mut create = cluster.command(&ashlar_tests::e2e::binary("ashlar"));
+    create
+        .arg("--dir")
+        .arg(cluster.dir())
+        .args(["schedule", "create", "away", "--cron", every])
+        .args(["--labels", "app=x", "--keep", "1", "--backup-to", &url])
+        .env("ASHLAR_BACKUP_KEY_FILE", &key);
+    assert!(create.status().unwrap().success());
     cluster.ok(&[
         "schedule",
         "create",
@@ -114,7 +113,7 @@ fn schedules_run_each_minute_keep_the_newest_and_outlive_their_leader() {
     for volume in ["a", "b", "other", "more"] {
         assert_eq!(ready(&cluster, volume), 1, "snapshots of {volume}");
     }
-    check_backups(&cluster, &url);
+    check_backups(&cluster, &url, key.to_str().unwrap());
     let group = shown(&cluster, "group");
     assert_eq!(group["failures"], 0, "{group}");
     let idle = shown(&cluster, "idle");

@@ -28,6 +28,9 @@ const FOLDERS: [&str; 5] = ["data", "locks", "losses", "pages", "volumes"];
 /// Most names of a folder that are listed. With more than that nothing is done, so that none is overlooked.
 const NAMES_MAX: usize = 1_000_000;
 
+/// Pauses before a write is repeated that met a conflict.
+const CONFLICT_PAUSES_MS: [u64; 4] = [50, 200, 500, 1000];
+
 /// What to do at a directory that does not exist.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Absent {
@@ -96,29 +99,40 @@ impl Storage {
 
     /// Stores an object, in the place of one of the same name.
     pub(super) async fn put(&self, name: &str, object: Vec<u8>) -> Result<()> {
-        let result = self
-            .store
-            .put(&Path::from(name), PutPayload::from(object))
-            .await;
-        result
-            .map(|_| activity::answered(name))
-            .map_err(|e| BackupError::storage(name, e))
+        self.put_as(name, object.into(), PutMode::Overwrite).await
     }
 
-    /// Stores an object, unless there is one of the name: that stays.
+    /// Stores an object, unless there is one of the name: that stays. Where the storage has no
+    /// conditional writes, two writers in the same moment may both store theirs.
     pub(super) async fn put_new(&self, name: &str, object: Vec<u8>) -> Result<()> {
-        let options = PutOptions::from(PutMode::Create);
         let payload = PutPayload::from(object);
-        match self
-            .store
-            .put_opts(&Path::from(name), payload, options)
-            .await
-        {
-            Ok(_) | Err(object_store::Error::AlreadyExists { .. }) => {
+        let Err(error) = self.put_as(name, payload.clone(), PutMode::Create).await else {
+            return Ok(());
+        };
+        if self.head(name).await?.is_some() {
+            return Ok(());
+        }
+        tracing::debug!(%error, "a conditional write failed; writing without the condition");
+        self.put_as(name, payload, PutMode::Overwrite).await
+    }
+
+    async fn put_as(&self, name: &str, payload: PutPayload, mode: PutMode) -> Result<()> {
+        let path = Path::from(name);
+        let mut pauses = CONFLICT_PAUSES_MS.iter();
+        loop {
+            let options = PutOptions::from(mode.clone());
+            let Err(error) = self.store.put_opts(&path, payload.clone(), options).await else {
                 activity::answered(name);
-                Ok(())
+                return Ok(());
+            };
+            // S3 answers 409 to a write that met another request. It has stored nothing then,
+            // although the client reports "already exists".
+            let is_conflict = matches!(error, object_store::Error::AlreadyExists { .. })
+                && (mode == PutMode::Overwrite || self.head(name).await?.is_none());
+            match pauses.next().filter(|_| is_conflict) {
+                Some(ms) => tokio::time::sleep(Duration::from_millis(*ms)).await,
+                None => return Err(BackupError::storage(name, error)),
             }
-            Err(e) => Err(BackupError::storage(name, e)),
         }
     }
 

@@ -385,8 +385,8 @@ impl<'a> Writer<'a> {
                 .encode(Kind::Manifest, &name, &text, Compression::Zstd)?;
         self.repository.check_description().await?;
         lock.check().await?;
-        // The id is new: a manifest that is there is this one, of an attempt whose answer was lost.
-        if let Err(e) = self.repository.storage.put_new(&name, object).await {
+        // The id is new, so the write needs no condition and may be repeated.
+        if let Err(e) = self.repository.storage.put(&name, object).await {
             // It may be there all the same, and what failed is not to be listed. The first error says more.
             let _ = self.repository.storage.delete(&name).await;
             return Err(e);

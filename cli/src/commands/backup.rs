@@ -10,15 +10,18 @@ mod pulse;
 mod restore;
 mod snapshots;
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use ashlar_cli::backup::key::Secret;
-use ashlar_cli::backup::storage::{Absent, Storage};
+use ashlar_cli::backup::storage::{self, Absent, Storage};
 use ashlar_cli::backup::verify::{self, Report};
 use ashlar_cli::backup::{BackupError, Manifest, Progress, Repository, gc, writer};
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
+use rustix::fs::Mode;
+use rustix::process::umask;
 use serde::Serialize;
 
 use super::Context;
@@ -95,6 +98,9 @@ pub enum BackupCommand {
     },
 }
 
+/// Names the key file where `--key-file` does not.
+pub(super) const KEY_FILE_VARIABLE: &str = "ASHLAR_BACKUP_KEY_FILE";
+
 /// Which repository.
 #[derive(Args, Clone, Debug)]
 pub struct RepositoryArgs {
@@ -108,7 +114,7 @@ pub struct RepositoryArgs {
     )]
     url: String,
     /// File with the repository's key: 32 bytes, 64 hexadecimal digits, or a passphrase
-    #[arg(long, value_name = "FILE", env = "ASHLAR_BACKUP_KEY_FILE")]
+    #[arg(long, value_name = "FILE", env = KEY_FILE_VARIABLE)]
     key_file: Option<PathBuf>,
 }
 
@@ -118,8 +124,24 @@ impl RepositoryArgs {
         read.transpose().map_err(failed)
     }
 
+    /// Opens the storage. Files that this process creates from now on hold users' data, so they
+    /// are private: to the owner, or to the group if that may write to the repository's directory.
+    fn storage(&self, absent: Absent) -> Result<Storage> {
+        let url = storage::parse(&self.url).map_err(failed)?;
+        let directory = url.to_file_path().ok().filter(|_| url.scheme() == "file");
+        let mode = directory.and_then(|d| Some(std::fs::metadata(d).ok()?.mode()));
+        let is_shared = mode.is_some_and(|mode| Mode::from_raw_mode(mode).contains(Mode::WGRP));
+        let hidden = if is_shared {
+            Mode::RWXO
+        } else {
+            Mode::RWXG | Mode::RWXO
+        };
+        umask(umask(hidden) | hidden);
+        Storage::open(&self.url, absent).map_err(failed)
+    }
+
     async fn open(&self) -> Result<Repository> {
-        let storage = Storage::open(&self.url, Absent::Refuse).map_err(failed)?;
+        let storage = self.storage(Absent::Refuse)?;
         let secret = self.secret()?;
         Repository::open(storage, secret.as_ref())
             .await
@@ -128,7 +150,7 @@ impl RepositoryArgs {
 
     async fn open_or_create(&self) -> Result<Repository> {
         let secret = self.secret()?;
-        let storage = Storage::open(&self.url, Absent::Create).map_err(failed)?;
+        let storage = self.storage(Absent::Create)?;
         Repository::open_or_create(storage, secret.as_ref())
             .await
             .map_err(failed)

@@ -70,7 +70,8 @@ pub struct CreateArgs {
     /// credentials in their environment
     #[arg(long, value_name = "URL")]
     backup_to: Option<String>,
-    /// File with the repository's key, on the machines of the metadata members
+    /// File with the repository's key, on the machines of the metadata members; without one the
+    /// backups are not encrypted [env: ASHLAR_BACKUP_KEY_FILE]
     #[arg(long, value_name = "FILE", requires = "backup_to")]
     key_file: Option<PathBuf>,
 }
@@ -230,7 +231,11 @@ async fn create(args: &CreateArgs, context: &mut Context) -> Result<()> {
         Some(name) => context.metadata.volume(name).await?.volume_id,
         None => Vec::new(),
     };
-    let key_file = match &args.key_file {
+    // Not read by clap: a schedule of snapshots has no use for the variable, and must not fail for it.
+    let from_environment = std::env::var_os(super::backup::KEY_FILE_VARIABLE)
+        .filter(|_| args.backup_to.is_some())
+        .map(PathBuf::from);
+    let key_file = match args.key_file.as_ref().or(from_environment.as_ref()) {
         None => String::new(),
         // Read elsewhere, where another directory is the current one.
         Some(path) => std::path::absolute(path)
@@ -256,8 +261,13 @@ async fn create(args: &CreateArgs, context: &mut Context) -> Result<()> {
         .await
         .map_err(|e| CliError { hint: None, ..e })?;
     let view = ScheduleView::new(&made);
+    let encryption = match (&args.backup_to, &view.key_file) {
+        (None, _) => String::new(),
+        (Some(_), Some(file)) => format!("; backups are encrypted with the key in {file}"),
+        (Some(_), None) => "; no key file was given, so backups are not encrypted".to_owned(),
+    };
     let sentence = format!(
-        "schedule {} is there; it runs first at {}",
+        "schedule {} is there; it runs first at {}{encryption}",
         view.name,
         view.next()
     );

@@ -240,7 +240,7 @@ async fn manifests_and_pages_are_read_several_at_a_time_and_kept_in_order() {
 
 #[tokio::test]
 async fn a_backup_is_listed_if_and_only_if_it_did_not_fail() {
-    for (quirk, listed) in [(Quirk::PutAgain, 1), (Quirk::LostAnswer, 0)] {
+    for (quirk, listed) in [(Quirk::None, 1), (Quirk::LostAnswer, 0)] {
         let objects = Objects::new();
         repository(&objects.storage(), None).await.unwrap();
         let odd = Repository::open(objects.odd(quirk), None).await.unwrap();

@@ -27,10 +27,8 @@ pub enum Quirk {
     OldLocks,
     /// With the first deletion somebody takes all locks away.
     StolenLocks,
-    /// The answer to a put of something new is lost, and the client says so.
+    /// The answer to the put of a manifest is lost, and the client says so.
     LostAnswer,
-    /// The answer to a put of something new is lost, and the client puts it again.
-    PutAgain,
     /// It puts over what is there, though it is asked not to; and somebody else makes the repository right after it was looked for.
     Overwrites,
     /// It deletes slowly, also when nobody waits for the answer any more; and refuses to delete anything else meanwhile.
@@ -211,19 +209,15 @@ impl ObjectStore for Mortal {
         if is_lock(location) {
             self.own_locks.lock().unwrap().push(location.clone());
         }
-        let is_new = matches!(options.mode, PutMode::Create);
+        let is_manifest = location.as_ref().starts_with("volumes/");
         if self.quirk == Quirk::Overwrites {
             options.mode = PutMode::Overwrite;
         }
         let answer = self.inner.put_opts(location, payload, options).await?;
         match self.quirk {
-            Quirk::LostAnswer if is_new => Err(object_store::Error::Generic {
+            Quirk::LostAnswer if is_manifest => Err(object_store::Error::Generic {
                 store: "mortal",
                 source: "no answer".into(),
-            }),
-            Quirk::PutAgain if is_new => Err(object_store::Error::AlreadyExists {
-                path: location.to_string(),
-                source: "it is there".into(),
             }),
             _ => Ok(answer),
         }
