@@ -8,8 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
+use ashlar_tests::e2e::uml::{Kernel, Network};
 use ashlar_tests::e2e::{
-    Cluster, ClusterSpec, Export, Helper, NbdClient, binary, have, run, run_ok, skipped, wait_until,
+    AttachNode, Cluster, ClusterSpec, Export, Helper, NbdClient, binary, have, run, run_ok,
+    skipped, wait_until,
 };
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -396,6 +398,42 @@ fn a_client_stands_by_after_a_handover_and_serves_again_when_its_successor_exits
     wait_ready("old", true);
     terminate(&mut old);
     wait_ready("third", false);
+}
+
+#[test]
+fn a_client_in_standby_takes_a_kernel_device_back_from_a_killed_successor() {
+    if !Kernel::selected().is_installed() {
+        return;
+    }
+    let network = Network::new(1);
+    let cluster = Cluster::up(network.cluster());
+    cluster.volume("data", "64MiB", 3);
+    let mut node = AttachNode::boot(&network, &cluster, 1, "node-1");
+    node.restart_service_with("--standby --status-file /run/old");
+    node.json("attach data");
+    let wait_ready = |node: &mut AttachNode, pod: &str, standby: bool| {
+        let probe = format!(
+            "grep -q 'standby.:{standby}' /run/{pod} && \
+             /share/nbd-client ready --status-file /run/{pod} --volumes"
+        );
+        wait_until(&probe, LIMIT, || (node.run(&probe).0 == 0).then_some(()));
+    };
+    let write = |mib: u32| {
+        format!("dd if=/run/data of=/dev/nbd0 bs=1M skip={mib} seek={mib} count=1 oflag=direct")
+    };
+    node.ok("head -c 3M /dev/urandom >/run/data");
+    node.ok(&write(0));
+
+    node.start_service_with("--standby --status-file /run/new");
+    wait_ready(&mut node, "new", false);
+    wait_ready(&mut node, "old", true);
+    node.ok(&write(1));
+
+    node.ok("kill -9 $(cat /share/nbd.pid)");
+    node.ok(&write(2));
+    wait_ready(&mut node, "old", false);
+    node.ok("dd if=/dev/nbd0 bs=1M count=3 iflag=direct | cmp - /run/data");
+    node.json("detach data");
 }
 
 #[test]
