@@ -115,6 +115,7 @@ mod tests {
             labels: BTreeMap::new(),
             failure: None,
             status: EngineStatus {
+                hung: false,
                 layers: Vec::new(),
                 pulls: Vec::new(),
                 identity: Some(StoreIdentity {
