@@ -1,6 +1,7 @@
 #!/bin/sh
 # shellcheck disable=SC2086 # lists of package names are split on purpose
 # Installs the Debian packages that the tests and the demonstration use. Quick when they are present.
+# Without arguments it also fetches Linux 6.12 for the node tests (install-kernel.sh).
 # Usage: .ci/install-tools.sh [demo|images]
 #   demo: only what `make demo` and `make bench` need; images: only what `.ci/images.sh` needs
 #        .ci/install-tools.sh extract DIRECTORY PACKAGE...
@@ -9,7 +10,7 @@ set -eu
 
 demo="fio libnbd-bin qemu-utils"
 images="buildah debootstrap binutils"
-all="$demo $images g++ tini openssl python3-libnbd nbd-client e2fsprogs xfsprogs cryptsetup-bin user-mode-linux busybox kmod iproute2 iptables nftables util-linux nfs-common nfs-kernel-server nfs-ganesha nfs-ganesha-vfs postgresql postgresql-contrib python3-yaml shellcheck chromium zstd"
+all="$demo $images g++ tini openssl python3-libnbd nbd-client e2fsprogs xfsprogs cryptsetup-bin user-mode-linux qemu-system-x86 busybox kmod iproute2 iptables nftables util-linux nfs-common nfs-kernel-server nfs-ganesha nfs-ganesha-vfs postgresql postgresql-contrib python3-yaml shellcheck chromium zstd"
 
 skipped() {
     echo "SKIPPED $1" >&2
@@ -43,7 +44,12 @@ missing=
 for package in $packages; do
     is_present "$package" || missing="$missing $package"
 done
-[ -n "$missing" ] || exit 0
+# The kernel is no installed package, and needs some of them.
+finish() {
+    [ "$packages" != "$all" ] || exec "$(dirname "$0")/install-kernel.sh"
+    exit 0
+}
+[ -n "$missing" ] || finish
 
 command -v apt-get >/dev/null || skipped "installing$missing: this is no Debian; install them by hand"
 root=
@@ -75,3 +81,4 @@ if ! $root apt-get install -y -qq --no-install-recommends $missing >/dev/null; t
     done
     [ -z "$failed" ] || skipped "installing$failed: apt-get could not"
 fi
+finish

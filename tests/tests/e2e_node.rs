@@ -5,16 +5,14 @@
 use std::time::Duration;
 
 use ashlar_tests::e2e::exposition::Exposition;
-use ashlar_tests::e2e::uml::{Network, PROGRAMS};
+use ashlar_tests::e2e::uml::{Kernel, Network};
 use ashlar_tests::e2e::{AttachNode, Cluster, ClusterSpec, have, wait_until};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// What every test needs of the machine.
 fn ready() -> bool {
-    let mut programs = PROGRAMS.to_vec();
-    programs.extend(["fio", "mkfs.ext4", "e2fsck", "blockdev"]);
-    have(&programs)
+    Kernel::selected().is_installed() && have(&["fio", "mkfs.ext4", "e2fsck", "blockdev"])
 }
 
 /// fio that writes files on /mnt directly, without haste, verifies them, and stops at the first error; or at the latest after so long, see [`end_fio`].
@@ -496,7 +494,7 @@ fn a_read_only_device_is_read_and_not_written(cluster: &Cluster, node: &mut Atta
 }
 
 /// Loads what loop devices are made of.
-const LOAD_LOOP: &str = "for m in fuse loop; do insmod $(find /lib/modules/$(uname -r)/ -name $m.ko) 2>/dev/null || true; done; \
+const LOAD_LOOP: &str = "for m in fuse loop; do insmod $(find /lib/modules/$(uname -r)/ -name $m.ko) 2>/dev/null || modprobe $m; done; \
                          test -e /dev/fuse && test -e /dev/loop-control";
 
 /// Nothing is left of a loop device.

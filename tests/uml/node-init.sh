@@ -1,5 +1,6 @@
 #!/bin/sh
-# PID 1 of a test node: a user-mode Linux kernel whose root is the host's, read-only, under a tmpfs overlay.
+# PID 1 of a test node, whose root is the host's, read-only, under a tmpfs overlay. User-mode Linux starts here.
+# QEMU starts in qemu-init.sh, which mounts the root and sets STAGE2 and MODULES (the directory of module trees).
 # From the kernel command line: SCRIPT (this file), NODE (host name), IP, MAC, SHARE (host directory shared
 # with the test). Commands come as files $SHARE/N.cmd (a shell script); N.out and N.rc answer.
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root
@@ -23,10 +24,19 @@ mount -t devpts devpts /dev/pts
 mount -t tmpfs shm /dev/shm
 mount -t tmpfs run /run
 mount -t tmpfs -o mode=1777 tmp /tmp
-mkdir -p /share
-mount -t hostfs none -o "$SHARE" /share
-mkdir -p /lib/modules
-[ -e "/lib/modules/$(uname -r)" ] || ln -s "/usr/lib/uml/modules/$(uname -r)" /lib/modules/
+mkdir -p /share /lib/modules
+[ -e "/lib/modules/$(uname -r)" ] || ln -s "${MODULES:-/usr/lib/uml/modules}/$(uname -r)" /lib/modules/
+if [ -n "$MODULES" ]; then
+  mount -t 9p -o trans=virtio,version=9p2000.L,msize=512000 share /share
+  # The share has no page cache, so each start of a program would read it again.
+  find /share -maxdepth 1 -type f -executable -printf '%f\n' | while read -r program; do
+    cp "/share/$program" /run/ && mount --bind "/run/$program" "/share/$program"
+  done
+  modprobe virtio_net
+  ip link set eth0 name vec0
+else
+  mount -t hostfs none -o "$SHARE" /share
+fi
 hostname "$NODE"
 ip link set lo up
 ip link set vec0 address "$MAC"

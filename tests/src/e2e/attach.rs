@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::cluster::Cluster;
 use super::exposition::{self, Exposition};
 use super::tools::{place, wait_until};
-use super::uml::{Network, Node};
+use super::uml::{Kernel, Network, Node};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -43,6 +43,21 @@ impl AttachNode {
         name: &str,
         prepare: &str,
     ) -> Self {
+        Self::boot_on(Kernel::selected(), network, cluster, number, name, prepare)
+    }
+
+    /// As [`Self::boot_with`], on a given kernel.
+    ///
+    /// # Panics
+    /// If it does not come up.
+    pub fn boot_on(
+        kernel: Kernel,
+        network: &Network,
+        cluster: &Cluster,
+        number: u32,
+        name: &str,
+        prepare: &str,
+    ) -> Self {
         let share = cluster.scratch(&format!("node{number}"));
         std::fs::create_dir_all(&share).expect("share");
         for old in ["ready", "nbd.pid"] {
@@ -51,7 +66,7 @@ impl AttachNode {
         clear_commands(&share);
         place("nbd-client", &share);
         let mut this = Self {
-            node: Node::boot(network, number, &share),
+            node: Node::boot_on(kernel, network, number, &share),
             share,
             name: name.to_owned(),
             metadata: cluster.metadata(),
@@ -209,9 +224,9 @@ impl AttachNode {
     }
 }
 
-/// Loads nbd as the documentation says.
-pub const LOAD: &str =
-    "insmod $(find /lib/modules/$(uname -r)/ -name nbd.ko) max_part=0 nbds_max=0";
+/// Loads nbd: as the documentation says in user-mode Linux, and with its defaults on Debian's kernel,
+/// whose modules are compressed.
+pub const LOAD: &str = "insmod $(find /lib/modules/$(uname -r)/ -name nbd.ko) max_part=0 nbds_max=0 2>/dev/null || modprobe nbd";
 
 /// Files of the last boot's commands.
 fn clear_commands(share: &Path) {

@@ -1,4 +1,5 @@
-//! Nodes with a real kernel: user-mode Linux processes on a bridge in a network namespace of the test.
+//! Nodes with a real kernel, on a bridge in a network namespace of the test: user-mode Linux, or
+//! Debian's Linux 6.12 under QEMU.
 //!
 //! Invariants: a node is one process tree in a pid namespace of its own, so that SIGKILL is a power cut;
 //! everything goes when [`Network`] is dropped.
@@ -12,7 +13,7 @@ use std::time::Duration;
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use super::tools::{run_ok, wait_until};
+use super::tools::{have, run_ok, wait_until};
 
 /// The kernel.
 pub const KERNEL: &str = "/usr/bin/linux.uml";
@@ -20,6 +21,50 @@ pub const KERNEL: &str = "/usr/bin/linux.uml";
 pub const HOST_ADDRESS: &str = "10.77.0.1";
 /// Programs that nodes need on the host.
 pub const PROGRAMS: &[&str] = &[KERNEL, "busybox", "ip", "insmod", "unshare", "nsenter"];
+
+/// The emulator for [`Kernel::Debian`].
+const QEMU: &str = "qemu-system-x86_64";
+/// Kernel parameters under it. The timer check fails on a busy host, and mitigations cost time.
+const QEMU_PARAMETERS: &str = "console=ttyS0 no_timer_check mitigations=off";
+
+/// The kernel of a node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Kernel {
+    /// User-mode Linux.
+    UserMode,
+    /// Debian's Linux 6.12 with its default module parameters, emulated by QEMU. It needs no KVM.
+    Debian,
+}
+
+impl Kernel {
+    /// The kernel that `ASHLAR_NODE_KERNEL` names: `uml` (the default) or `6.12`.
+    ///
+    /// # Panics
+    /// If the variable has another value.
+    pub fn selected() -> Self {
+        match std::env::var("ASHLAR_NODE_KERNEL").as_deref() {
+            Err(std::env::VarError::NotPresent) | Ok("" | "uml") => Self::UserMode,
+            Ok("6.12") => Self::Debian,
+            other => panic!("ASHLAR_NODE_KERNEL must be `uml` or `6.12`, not {other:?}"),
+        }
+    }
+
+    /// Whether this machine can boot it. If not, the running test is reported as skipped.
+    pub fn is_installed(self) -> bool {
+        let initramfs = debian_kernel().join("initramfs");
+        have(PROGRAMS) && (self == Self::UserMode || have(&[QEMU, &initramfs.to_string_lossy()]))
+    }
+}
+
+/// Where `.ci/install-kernel.sh` puts Debian's kernel: `ASHLAR_KERNEL_DIR`, or `target/kernel`.
+fn debian_kernel() -> PathBuf {
+    let in_target = || {
+        let exe = std::env::current_exe().expect("the test has a path");
+        let target = exe.ancestors().nth(3).expect("target/PROFILE/deps/test");
+        target.join("kernel")
+    };
+    std::env::var_os("ASHLAR_KERNEL_DIR").map_or_else(in_target, PathBuf::from)
+}
 
 /// A network namespace with a bridge and a tap for each node.
 pub struct Network {
@@ -109,6 +154,65 @@ fn preloaded(share: &Path) -> Option<PathBuf> {
     Some(library)
 }
 
+/// Adds user-mode Linux to a command, up to further kernel parameters.
+fn add_user_mode(command: &mut Command, number: u32, share: &Path, init: &Path) {
+    std::fs::create_dir_all(share.join("uml")).expect("share");
+    if let Some(library) = preloaded(share) {
+        command.env("LD_PRELOAD", library);
+    }
+    command
+        .args([KERNEL, "mem=1G", "root=/dev/root", "rootfstype=hostfs"])
+        .args([
+            "rootflags=/",
+            "ro",
+            "con=null",
+            "ssl=null",
+            "con0=fd:0,fd:1",
+        ])
+        .arg(format!("umid=ashlar-n{number}"))
+        .arg(format!("uml_dir={}", share.join("uml").display()))
+        .arg(format!("init={}", init.display()))
+        .arg(format!(
+            "vec0:transport=tap,ifname=tap{number},depth=128,gro=1"
+        ))
+        .arg(format!("SHARE={}", share.display()));
+}
+
+/// Adds QEMU to a command, up to the kernel parameters.
+fn add_qemu(command: &mut Command, number: u32, share: &Path) {
+    let export = |tag: &str, path: &Path, options: &str| {
+        let path = path.display();
+        format!("local,mount_tag={tag},path={path},multidevs=remap,{options}")
+    };
+    command
+        .args([QEMU, "-accel", "tcg", "-cpu", "Westmere", "-m", "1G"])
+        .args(["-nodefaults", "-no-reboot", "-display", "none"])
+        .args([
+            "-serial",
+            "stdio",
+            "-device",
+            "virtio-net-pci,netdev=net,romfile=",
+        ])
+        .arg("-netdev")
+        .arg(format!(
+            "tap,id=net,ifname=tap{number},script=no,downscript=no"
+        ))
+        .arg("-virtfs")
+        .arg(export(
+            "root",
+            Path::new("/"),
+            "security_model=none,readonly=on",
+        ))
+        // QEMU supports unix sockets on a share only if it maps file types.
+        .arg("-virtfs")
+        .arg(export("share", share, "security_model=mapped-file"))
+        .arg("-kernel")
+        .arg(debian_kernel().join("vmlinuz"))
+        .arg("-initrd")
+        .arg(debian_kernel().join("initramfs"))
+        .arg("-append");
+}
+
 /// A booted node. Dropping it cuts its power.
 pub struct Node {
     child: Child,
@@ -117,47 +221,49 @@ pub struct Node {
 }
 
 impl Node {
-    /// Boots node `number` (from 1); `share` becomes its /share.
+    /// Boots node `number` (from 1) on [`Kernel::selected`]; `share` becomes its /share.
     ///
     /// # Panics
-    /// If it is not up within 60 s.
+    /// If it is not up in time.
     pub fn boot(network: &Network, number: u32, share: &Path) -> Self {
-        std::fs::create_dir_all(share.join("uml")).expect("share");
+        Self::boot_on(Kernel::selected(), network, number, share)
+    }
+
+    /// As [`Self::boot`], on a given kernel.
+    ///
+    /// # Panics
+    /// If it is not up in time.
+    pub fn boot_on(kernel: Kernel, network: &Network, number: u32, share: &Path) -> Self {
+        std::fs::create_dir_all(share).expect("share");
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("uml/node-init.sh");
         let console = std::fs::File::create(share.join("console")).expect("console");
+        let parameters = [
+            "quiet loglevel=3 panic=-1".to_owned(),
+            format!("SCRIPT={}", script.display()),
+            format!("NODE=n{number}"),
+            format!("IP=10.77.0.1{number}/24"),
+            format!("MAC=02:00:00:4d:00:1{number}"),
+        ]
+        .join(" ");
         let mut command = Command::new("setsid");
-        if let Some(library) = preloaded(share) {
-            command.env("LD_PRELOAD", library);
+        command
+            .args(["nsenter", &format!("--net={}", network.path())])
+            .args(["unshare", "--pid", "--fork", "--kill-child=KILL"]);
+        match kernel {
+            Kernel::UserMode => add_user_mode(&mut command, number, share, &script),
+            Kernel::Debian => add_qemu(&mut command, number, share),
         }
         let child = command
-            .args(["nsenter", &format!("--net={}", network.path())])
-            .args(["unshare", "--pid", "--fork", "--kill-child=KILL", KERNEL])
-            .args([
-                "mem=1G",
-                "root=/dev/root",
-                "rootfstype=hostfs",
-                "rootflags=/",
-                "ro",
-            ])
-            .arg(format!("umid=ashlar-n{number}"))
-            .arg(format!("uml_dir={}", share.join("uml").display()))
-            .arg(format!("init={}", script.display()))
-            .args([
-                "con=null",
-                "ssl=null",
-                "con0=fd:0,fd:1",
-                "quiet",
-                "loglevel=3",
-                "panic=-1",
-            ])
-            .arg(format!(
-                "vec0:transport=tap,ifname=tap{number},depth=128,gro=1"
-            ))
-            .arg(format!("SCRIPT={}", script.display()))
-            .arg(format!("NODE=n{number}"))
-            .arg(format!("IP=10.77.0.1{number}/24"))
-            .arg(format!("MAC=02:00:00:4d:00:1{number}"))
-            .arg(format!("SHARE={}", share.display()))
+            .arg(match kernel {
+                Kernel::UserMode => parameters,
+                Kernel::Debian => {
+                    let modules = debian_kernel().join("lib/modules");
+                    format!(
+                        "{parameters} {QEMU_PARAMETERS} MODULES={}",
+                        modules.display()
+                    )
+                }
+            })
             .stdin(Stdio::null())
             .stdout(console.try_clone().expect("console"))
             .stderr(console)
@@ -169,7 +275,7 @@ impl Node {
             commands: 0,
         };
         let ready = node.share.join("ready");
-        wait_until("the node boots", Duration::from_secs(60), || {
+        wait_until("the node boots", Duration::from_secs(180), || {
             if let Ok(Some(status)) = node.child.try_wait() {
                 panic!("the node ended ({status}): {}", node.console());
             }
