@@ -513,6 +513,25 @@ fn controllers_that_die_and_an_api_that_is_away_only_cost_time() {
     });
 }
 
+/// As after an upgrade of the image alone: the role of the previous release has no `watch`.
+#[test]
+fn a_controller_that_may_not_watch_polls() {
+    let Some(_network) = prepare() else { return };
+    let mut world = World::new(0);
+    let role = world.api.get("roles", "ashlar-shares").unwrap();
+    let rules = role["rules"].to_string().replace("watch", "list");
+    let change = json!({ "rules": serde_json::from_str::<Value>(&rules).unwrap() });
+    world.api.patch("roles", "ashlar-shares", &change);
+    world.start_driver("csi");
+    wait_until("the refusal", LIMIT, || {
+        let log = world.drivers[0].log();
+        log.contains("cannot watch").then_some(())
+    });
+    let volume = world.make("files");
+    world.publish(0, &volume, "node-1");
+    wait_until("a server", LIMIT, || world.server(&volume));
+}
+
 #[test]
 fn a_share_holds_still_for_snapshots_and_grows_where_its_server_is() {
     let Some(_network) = prepare() else { return };
