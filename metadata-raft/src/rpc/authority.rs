@@ -268,6 +268,12 @@ fn may_act(state: &State, identity: &Identity, actor: &Actor<'_>) -> Result<(), 
             let known = NodeId::from_slice(node).and_then(|id| state.node(id));
             let foreign = known.map(|n| n.name.as_str()).filter(|n| !identity.is(n));
             match foreign.or((!identity.is(name)).then_some(name)) {
+                Some(other) if identity.is(name) => Err(Status::permission_denied(format!(
+                    "{}. Its data directory has the node id of {other}. If this machine is a \
+                     clone: stop the daemon, delete its data directory, and run `storage-daemon \
+                     format --force` on each copied disk",
+                    pretends(identity, other).message()
+                ))),
                 Some(other) => Err(pretends(identity, other)),
                 None => Ok(()),
             }

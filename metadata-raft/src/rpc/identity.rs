@@ -9,8 +9,8 @@
 //!   admitted at once, at any address.
 //! - A new leader knows no owner. It prefers the daemon with the registered name and address: any
 //!   other must first wait [`TAKEOVER_AFTER`] for that one's heartbeats.
-//! - A conflict is confirmed by heartbeats of the owner, never by time alone, because the refused
-//!   daemon then stops until an operator acts.
+//! - A conflict is confirmed by heartbeats of the owner during one unbroken series of claims, never
+//!   by time alone, because the refused daemon then stops until an operator acts.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -30,6 +30,9 @@ const TAKEOVER_AFTER: Duration = Duration::from_secs(5);
 /// Heartbeats of the owner that confirm a conflict. A daemon may send its last heartbeat to each of
 /// seven members, so that fewer could arrive after it has stopped.
 const CONFIRMING_HEARTBEATS: u64 = 8;
+/// A pause between two claims after which the earlier ones prove nothing: an operator may have
+/// stopped the owner meanwhile.
+const CHALLENGE_EXPIRES: Duration = DEAD_AFTER;
 /// Refused instances remembered per node.
 const CHALLENGERS_MAX: usize = 64;
 /// Longest instance key.
@@ -44,8 +47,16 @@ struct Ownership {
     /// `None`: this leader has not heard the owner yet, or it runs an older release.
     owner: Option<DaemonInstance>,
     heartbeats: u64,
-    /// For each refused instance key, the value of `heartbeats` at its first refusal.
-    challengers: BTreeMap<Vec<u8>, u64>,
+    /// By instance key.
+    challengers: BTreeMap<Vec<u8>, Challenge>,
+}
+
+/// A series of refused claims of one instance.
+#[derive(Debug)]
+struct Challenge {
+    /// The owner's heartbeat count at the first refusal.
+    heartbeats_before: u64,
+    last_refused: Instant,
 }
 
 /// The outcome of an admitted claim.
@@ -59,6 +70,7 @@ impl Owners {
     /// Judges a daemon that acts for `node`, which has been silent for `silence`.
     fn claim(
         &mut self,
+        now: Instant,
         node: &Node,
         instance: &DaemonInstance,
         silence: Duration,
@@ -84,11 +96,18 @@ impl Owners {
             }
             return Ok(admitted);
         }
-        if entry.challengers.len() >= CHALLENGERS_MAX {
-            entry.challengers.pop_first();
+        let challengers = &mut entry.challengers;
+        challengers.retain(|_, c| now.duration_since(c.last_refused) < CHALLENGE_EXPIRES);
+        if challengers.len() >= CHALLENGERS_MAX {
+            challengers.pop_first();
         }
-        let first = entry.challengers.entry(instance.key.clone());
-        let since = entry.heartbeats - *first.or_insert(entry.heartbeats);
+        let first = Challenge {
+            heartbeats_before: entry.heartbeats,
+            last_refused: now,
+        };
+        let challenge = challengers.entry(instance.key.clone()).or_insert(first);
+        challenge.last_refused = now;
+        let since = entry.heartbeats - challenge.heartbeats_before;
         Err(match since >= CONFIRMING_HEARTBEATS {
             true => IdentityConflict::Confirmed,
             false => IdentityConflict::Pending,
@@ -164,7 +183,7 @@ impl Member {
         };
         let (mut liveness, now) = (self.liveness(), Instant::now());
         let silence = liveness.age(now, node.id).unwrap_or_default();
-        match liveness.owners.claim(node, instance, silence) {
+        match liveness.owners.claim(now, node, instance, silence) {
             Ok(Admitted::Owner) => {}
             // Ends the silence, so that a second claimant cannot follow at once.
             Ok(Admitted::NewOwner) => liveness.hear(now, node.id, std::iter::empty()),
@@ -189,11 +208,14 @@ impl Member {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::LazyLock;
+
     use IdentityConflict::{Confirmed, Pending};
 
     use super::*;
 
     const HEARD: Duration = Duration::from_millis(300);
+    static NOW: LazyLock<Instant> = LazyLock::new(Instant::now);
 
     fn instance(key: u8, address: &str) -> DaemonInstance {
         DaemonInstance {
@@ -215,7 +237,7 @@ mod tests {
     /// A node at address `a`, owned by instance 1.
     fn owned() -> (Owners, Node) {
         let (mut owners, node) = (Owners::default(), node_at("a"));
-        let first = owners.claim(&node, &instance(1, "a"), HEARD);
+        let first = owners.claim(*NOW, &node, &instance(1, "a"), HEARD);
         assert_eq!(first, Ok(Admitted::NewOwner));
         (owners, node)
     }
@@ -226,20 +248,33 @@ mod tests {
             let (mut owners, node) = owned();
             let clone = instance(2, address);
             for _ in 0..CONFIRMING_HEARTBEATS {
-                assert_eq!(owners.claim(&node, &clone, HEARD), Err(Pending));
+                assert_eq!(owners.claim(*NOW, &node, &clone, HEARD), Err(Pending));
                 owners.count_heartbeat(node.id, true);
             }
-            assert_eq!(owners.claim(&node, &clone, HEARD), Err(Confirmed));
-            let owner = owners.claim(&node, &instance(1, "a"), HEARD);
+            assert_eq!(owners.claim(*NOW, &node, &clone, HEARD), Err(Confirmed));
+            let owner = owners.claim(*NOW, &node, &instance(1, "a"), HEARD);
             assert_eq!(owner, Ok(Admitted::Owner));
         }
+    }
+
+    #[test]
+    fn an_earlier_conflict_does_not_confirm_one_with_an_owner_that_has_just_stopped() {
+        let (mut owners, node) = owned();
+        let other = instance(2, "b");
+        assert_eq!(owners.claim(*NOW, &node, &other, HEARD), Err(Pending));
+        for _ in 0..CONFIRMING_HEARTBEATS {
+            owners.count_heartbeat(node.id, true);
+        }
+        assert_eq!(owners.claim(*NOW, &node, &other, HEARD), Err(Confirmed));
+        let later = *NOW + CHALLENGE_EXPIRES;
+        assert_eq!(owners.claim(later, &node, &other, HEARD), Err(Pending));
     }
 
     #[test]
     fn a_restarted_daemon_registers_a_new_address_at_once() {
         let (mut owners, node) = owned();
         assert!(owners.is_displaced_by(&node_at("b"), HEARD));
-        let restarted = owners.claim(&node, &instance(1, "b"), HEARD);
+        let restarted = owners.claim(*NOW, &node, &instance(1, "b"), HEARD);
         assert_eq!(restarted, Ok(Admitted::Owner));
         assert!(!owners.is_displaced_by(&node_at("b"), HEARD));
     }
@@ -250,19 +285,28 @@ mod tests {
             let (mut owners, node) = owned();
             let rebooted = instance(2, address);
             for _ in 0..100 {
-                assert_eq!(owners.claim(&node, &rebooted, wait - HEARD), Err(Pending));
+                assert_eq!(
+                    owners.claim(*NOW, &node, &rebooted, wait - HEARD),
+                    Err(Pending)
+                );
             }
-            assert_eq!(owners.claim(&node, &rebooted, wait), Ok(Admitted::NewOwner));
-            assert_eq!(owners.claim(&node, &instance(1, "a"), HEARD), Err(Pending));
+            assert_eq!(
+                owners.claim(*NOW, &node, &rebooted, wait),
+                Ok(Admitted::NewOwner)
+            );
+            assert_eq!(
+                owners.claim(*NOW, &node, &instance(1, "a"), HEARD),
+                Err(Pending)
+            );
         }
     }
 
     #[test]
     fn a_new_leader_keeps_the_identity_for_the_registered_daemon() {
         let (mut owners, node) = (Owners::default(), node_at("a"));
-        let clone = owners.claim(&node, &instance(2, "b"), DEAD_AFTER);
+        let clone = owners.claim(*NOW, &node, &instance(2, "b"), DEAD_AFTER);
         assert_eq!(clone, Err(Pending));
-        let original = owners.claim(&node, &instance(1, "a"), DEAD_AFTER);
+        let original = owners.claim(*NOW, &node, &instance(1, "a"), DEAD_AFTER);
         assert_eq!(original, Ok(Admitted::NewOwner));
     }
 
@@ -270,8 +314,11 @@ mod tests {
     fn a_daemon_of_an_older_release_is_replaced_in_place_at_once() {
         let (mut owners, node) = owned();
         owners.count_heartbeat(node.id, false);
-        assert_eq!(owners.claim(&node, &instance(3, "b"), HEARD), Err(Pending));
-        let upgraded = owners.claim(&node, &instance(2, "a"), HEARD);
+        assert_eq!(
+            owners.claim(*NOW, &node, &instance(3, "b"), HEARD),
+            Err(Pending)
+        );
+        let upgraded = owners.claim(*NOW, &node, &instance(2, "a"), HEARD);
         assert_eq!(upgraded, Ok(Admitted::NewOwner));
     }
 }
