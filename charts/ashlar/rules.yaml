@@ -16,6 +16,7 @@ groups:
       - alert: AshlarMetadataMemberDown
         expr: >-
           count(ashlar_metadata_knows_leader{namespace="{{ .Release.Namespace }}"} == 1) < {{ .Values.metadata.members }}
+          or max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarMetadataMemberDown"}) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -46,6 +47,75 @@ groups:
             Volumes have too few replicas in sync: their writes wait
           description: >-
             `ashlar volume list` names them, `ashlar replica list` says which disks are missing.
+      - alert: AshlarVolumeUnavailable
+        expr: >-
+          max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarVolumeUnavailable"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarVolumeUnavailable.md"
+          summary: >-
+            Volumes have no in-sync replica on a live disk
+          description: >-
+            `ashlar cluster status` names them. Bring back a disk or node that `ashlar replica list VOLUME` shows as
+            in sync.
+      - alert: AshlarReplicaRolledBack
+        expr: >-
+          max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarReplicaRolledBack"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarReplicaRolledBack.md"
+          summary: >-
+            Replicas went back in time and are not read
+          description: >-
+            A disk or node was restored from an earlier image. `ashlar cluster status` names the volumes.
+      - alert: AshlarVolumeNoReplicaSlots
+        expr: >-
+          max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarVolumeNoReplicaSlots"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarVolumeNoReplicaSlots.md"
+          summary: >-
+            Volumes cannot be written, because their disks have no free replica slot
+          description: >-
+            `ashlar cluster status` names them. Move their replicas with `ashlar replica move VOLUME DISK`, add disks,
+            or delete unused volumes.
+      - alert: AshlarPoolFull
+        expr: >-
+          max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarPoolFull"}) > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarPoolFull.md"
+          summary: >-
+            Pools have no space for a new volume, and writes fail once a disk is full
+          description: >-
+            `ashlar cluster status` names them. Add disks, delete volumes or snapshots, or run fstrim in the volumes.
+      - alert: AshlarDiskDown
+        expr: >-
+          max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarDiskDown"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarDiskDown.md"
+          summary: >-
+            Disks of running nodes are hung or missing
+          description: >-
+            `ashlar cluster status` names them. Check the kernel log and the storage daemon's log on the node.
+      - alert: AshlarPoolZonesMissing
+        expr: >-
+          max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarPoolZonesMissing"}) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarPoolZonesMissing.md"
+          summary: >-
+            Pools spread replicas by zone, but have disks on nodes without a zone
+          description: >-
+            `ashlar cluster status` names them. Give each node the label topology.kubernetes.io/zone, and restart its
+            storage daemon.
       - alert: AshlarReplicaDegraded
         expr: >-
           ashlar_metadata_volumes{namespace="{{ .Release.Namespace }}",health="degraded"} > 0
@@ -109,7 +179,7 @@ groups:
         annotations:
           runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarStuckAttachment.md"
           summary: >-
-            Volumes are held by nodes that are silent
+            Volumes are attached to clients or nodes that are unreachable
           description: >-
             Pods that need them elsewhere wait until Kubernetes detaches them: taint a dead node with node.kubernetes.io/out-of-service.
       - alert: AshlarAttachmentFenced

@@ -70,6 +70,20 @@ pub const RPC_SECONDS: Metric = Metric::seconds(
     &["method"],
     "Time to answer a call, waiting for the leader included",
 );
+/// The cluster's health.
+pub const HEALTH: Metric = Metric::gauge(
+    "ashlar_metadata_health",
+    Unit::Count,
+    &["health"],
+    "1 for the present health of the cluster, else 0: ok, degraded or impaired",
+);
+/// The conditions behind it.
+pub const CONDITIONS: Metric = Metric::gauge(
+    "ashlar_metadata_conditions",
+    Unit::Count,
+    &["condition"],
+    "Objects in each health condition; the condition has the name of its alert",
+);
 /// Volumes.
 pub const VOLUMES: Metric = Metric::gauge(
     "ashlar_metadata_volumes",
@@ -89,7 +103,7 @@ pub const ATTACHMENTS_SILENT: Metric = Metric::gauge(
     "ashlar_metadata_attachments_silent",
     Unit::Count,
     &[],
-    "Volumes held by a client on a node whose storage daemon is silent",
+    "Attached volumes whose primary has been unreachable for 150 s or was evicted, or whose storage node sends no heartbeats",
 );
 /// Replicas.
 pub const REPLICAS: Metric = Metric::gauge(
@@ -202,6 +216,8 @@ pub const ALL: &[Metric] = &[
     PROPOSAL_SECONDS,
     RPCS,
     RPC_SECONDS,
+    HEALTH,
+    CONDITIONS,
     VOLUMES,
     VOLUMES_ATTACHED,
     ATTACHMENTS_SILENT,

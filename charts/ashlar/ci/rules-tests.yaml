@@ -21,6 +21,12 @@ tests:
       - { series: 'ashlar_metadata_attachments_silent{namespace="ashlar-system",pod="m1"}', values: 0x59 1x89 }
       - { series: 'ashlar_metadata_scrub_unmended_blocks{namespace="ashlar-system",pod="m1"}', values: 0x59 1x89 }
       - { series: 'ashlar_metadata_schedule_failing{namespace="ashlar-system",pod="m1",schedule="nightly"}', values: 0x59 1x89 }
+      - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarVolumeUnavailable"}', values: 0x59 1x89 }
+      - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarReplicaRolledBack"}', values: 0x59 1x89 }
+      - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarVolumeNoReplicaSlots"}', values: 0x59 1x89 }
+      - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarPoolFull"}', values: 0x59 1x89 }
+      - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarDiskDown"}', values: 0x59 1x89 }
+      - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarPoolZonesMissing"}', values: 0x59 1x89 }
       - { series: 'ashlar_disk_failed{namespace="ashlar-system",pod="s1",instance_node="n1",path="/dev/sda",disk="a"}', values: 0x59 1x89 }
       - { series: 'ashlar_disk_used_bytes{namespace="ashlar-system",pod="s1",instance_node="n1",path="/dev/sda",disk="a"}', values: 80x59 90x89 }
       - { series: 'ashlar_disk_capacity_bytes{namespace="ashlar-system",pod="s1",instance_node="n1",path="/dev/sda",disk="a"}', values: 100x149 }
@@ -56,6 +62,12 @@ tests:
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarMetadataMemberDown",severity="warning"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarCertificateExpires",severity="warning",pod="m1"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarVolumeWaits",severity="critical",namespace="ashlar-system",pod="m1",health="waiting"}' }
+          - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarVolumeUnavailable",severity="critical"}' }
+          - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarReplicaRolledBack",severity="critical"}' }
+          - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarVolumeNoReplicaSlots",severity="critical"}' }
+          - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarPoolFull",severity="critical"}' }
+          - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarDiskDown",severity="warning"}' }
+          - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarPoolZonesMissing",severity="warning"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarReplicaDegraded",severity="warning",namespace="ashlar-system",pod="m1",health="degraded"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarReplicaUnplaced",severity="warning"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarDiskFailed",severity="critical",instance_node="n1",path="/dev/sda",disk="a"}' }

@@ -7,13 +7,14 @@ use ashlar_platform::level;
 use ashlar_platform::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use clap::Subcommand;
+use metadata_raft::dashboard::view::{Alert, ClusterHealth, HealthReport};
 use serde::Serialize;
 
 use super::Context;
 use super::publication::user;
 use super::ticket::{self, PolicyName};
 use crate::client::Metadata;
-use crate::error::{CliError, Result};
+use crate::error::{CliError, Kind, Result};
 use crate::output::{self, Column, cell};
 use crate::size;
 
@@ -23,7 +24,7 @@ const MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
 /// The cluster as a whole.
 #[derive(Subcommand, Debug)]
 pub enum ClusterCommand {
-    /// Members, nodes, disks, space and redundancy in one view
+    /// Show health and its causes, members, nodes, disks, space and redundancy
     Status,
     /// What is rebuilt or moved, how far it is and how long it will take
     Repairs,
@@ -60,9 +61,12 @@ struct MemberView {
 #[derive(Serialize)]
 struct StatusView {
     cluster_id: String,
-    /// `ok`, `degraded` (something is missing, all data are reachable and redundant enough to write)
-    /// or `impaired` (a volume waits).
-    health: &'static str,
+    health: ClusterHealth,
+    /// False if the leader did not report its health model, and `health` covers only nodes, disks
+    /// and replicas.
+    health_complete: bool,
+    /// The causes of `health`, and advisories.
+    conditions: Vec<Alert>,
     /// What every member, daemon and volume client speaks; what is new in a higher one is not used yet.
     feature_level: u32,
     /// What this command's release speaks: a lower one than the cluster's must not be installed.
@@ -161,6 +165,16 @@ async fn status(context: &mut Context) -> Result<()> {
     let disks = context.metadata.disks().await?;
     let volumes = context.metadata.volumes().await?;
     let mut view = build(cluster, &nodes, &disks, &volumes);
+    match context.metadata.view::<HealthReport>("health", &[]).await {
+        Ok(report) => {
+            view.health = report.health;
+            view.conditions = report.alerts;
+            view.health_complete = true;
+        }
+        Err(error) if error.kind == Kind::Unavailable => return Err(error),
+        // The leader runs an older release, or the caller is not an administrator.
+        Err(error) => tracing::debug!(%error, "the leader does not report health"),
+    }
     for member in &mut view.members {
         let tls = context.metadata.tls().cloned();
         let mut alone = Metadata::new(vec![member.address.clone()], MEMBER_TIMEOUT, tls)?;
@@ -171,7 +185,7 @@ async fn status(context: &mut Context) -> Result<()> {
     }
     let fields = [
         ("Cluster", view.cluster_id.clone()),
-        ("Health", view.health.to_owned()),
+        ("Health", health_text(&view)),
         (
             "Nodes",
             format!("{} of {} alive", view.nodes_alive, view.nodes),
@@ -241,7 +255,48 @@ async fn status(context: &mut Context) -> Result<()> {
         })
         .collect();
     context.output.text("")?;
-    context.output.table(&header, rows)
+    context.output.table(&header, rows)?;
+    for condition in &view.conditions {
+        context.output.text("")?;
+        for line in condition_lines(condition) {
+            context.output.text(&line)?;
+        }
+    }
+    Ok(())
+}
+
+fn health_text(view: &StatusView) -> String {
+    let note = match (view.health_complete, view.conditions.is_empty()) {
+        (false, _) => {
+            " (nodes, disks and replicas only: the full check needs an administrator's \
+             certificate and an upgraded leader)"
+        }
+        (true, false) => " (see below)",
+        (true, true) => "",
+    };
+    format!("{}{note}", view.health.name())
+}
+
+/// What is wrong, with which objects, and the next step.
+fn condition_lines(condition: &Alert) -> Vec<String> {
+    let level = match condition.impact {
+        ClusterHealth::Ok => "advisory",
+        impact => impact.name(),
+    };
+    let mut lines = vec![format!(
+        "[{level}] {} ({})",
+        condition.summary, condition.name
+    )];
+    let named = condition.subjects.iter().filter(|name| !name.is_empty());
+    lines.extend(named.map(|name| format!("  - {name}")));
+    if let more @ 1.. = condition
+        .count
+        .saturating_sub(condition.subjects.len() as u64)
+    {
+        lines.push(format!("  - and {more} more"));
+    }
+    lines.push(format!("  {}", condition.action));
+    lines
 }
 
 /// A word on a number of voters that is only good while one replaces another: of an even one no more may fail than of one fewer.
@@ -288,7 +343,9 @@ fn build(
     let serving = || nodes.iter().filter(serves);
     let mut view = StatusView {
         cluster_id: output::id_text(&cluster.cluster_id),
-        health: "ok",
+        health: ClusterHealth::Ok,
+        health_complete: false,
+        conditions: Vec::new(),
         leader_id: cluster.leader_id,
         term: cluster.term,
         last_applied: cluster.last_applied,
@@ -338,13 +395,14 @@ fn build(
         view.volumes_degraded += usize::from(in_sync < total);
         view.volumes_waiting += usize::from(waiting);
     }
+    // What the lists alone show. The leader's health model replaces it where that is available.
     if view.volumes_waiting > 0 || view.leader_id == 0 {
-        view.health = "impaired";
+        view.health = ClusterHealth::Impaired;
     } else if view.volumes_degraded > 0
         || view.nodes_alive < view.nodes
         || view.disks_alive < view.disks
     {
-        view.health = "degraded";
+        view.health = ClusterHealth::Degraded;
     }
     view
 }

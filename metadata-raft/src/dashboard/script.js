@@ -45,7 +45,7 @@ const many = (number, one, more) => whole(number) + " " + (number === 1 ? one : 
 
 const TONES = {
   ok: "good", alive: "good", in_sync: "good", in_use: "good", OK: "good", degraded: "warn", rebuilding: "warn", cordoned: "warn",
-  draining: "warn", silent: "bad", stale: "warn", waiting: "bad", failed: "bad", critical: "bad", warning: "warn",
+  draining: "warn", silent: "bad", stale: "warn", waiting: "bad", failed: "bad", critical: "bad", impaired: "bad", warning: "warn",
 };
 const pill = (state, text) => h("span", { class: "pill " + (TONES[state] || "") }, text || state.replace("_", " "));
 
@@ -113,12 +113,14 @@ async function ask(path, query) {
 
 function health(now) {
   const firing = now.alerts.filter((alert) => alert.firing);
-  const worst = firing.some((alert) => alert.severity === "critical") ? "critical" : firing.length ? "warning" : "ok";
-  const text = worst === "ok" ? "Healthy" : many(firing.length, "alert", "alerts");
+  // An older leader sends alerts, but no health.
+  const state = now.health || (firing.length ? "degraded" : "ok");
+  const label = { ok: "Healthy", degraded: "Degraded", impaired: "Impaired" }[state];
+  const text = firing.length ? `${label}, ${many(firing.length, "alert", "alerts")}` : label;
   const shown = $("health").textContent;
   // Screen readers are told of changes only.
-  if (shown !== text) $("health").replaceChildren(pill(worst, text));
-  document.title = worst === "ok" ? "Ashlar" : `(${firing.length}) Ashlar`;
+  if (shown !== text) $("health").replaceChildren(pill(state, text));
+  document.title = text === "Healthy" ? "Ashlar" : `(${text}) Ashlar`;
   $("about").textContent = `Member ${now.leader_id} leads, release ${now.release}. ${clock(now.unix_ms)}`;
 }
 
@@ -127,6 +129,7 @@ function alerts(list) {
     pill(alert.firing ? alert.severity : "", alert.firing ? alert.severity : "pending"), " ", h("strong", {}, alert.summary),
     alert.subjects.some(Boolean) ? ": " + alert.subjects.join(", ") : "",
     alert.count > alert.subjects.length ? ` and ${alert.count - alert.subjects.length} more` : "",
+    h("div", {}, alert.action || ""),
     h("div", { class: "soft" }, `${alert.name}, for ${lasting(alert.seconds)}; see docs/runbooks/${alert.name}.md`)));
   return h("div", { class: "card" }, h("h2", {}, "Alerts"),
     items.length ? h("ul", { class: "pile" }, items) : h("p", { class: "soft" }, "Nothing needs you."));

@@ -92,6 +92,42 @@ pub enum Health {
     Waiting,
 }
 
+/// The health of the whole cluster (docs/health.md).
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ClusterHealth {
+    /// Nothing is wrong, apart from advisories.
+    #[default]
+    Ok,
+    /// Volumes work, but redundancy, capacity or a component is missing.
+    Degraded,
+    /// A volume cannot serve I/O, or the metadata cluster has no quorum.
+    Impaired,
+}
+
+impl ClusterHealth {
+    /// All values, the best first.
+    pub const ALL: [Self; 3] = [Self::Ok, Self::Degraded, Self::Impaired];
+
+    /// The name in JSON, metrics and text.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Degraded => "degraded",
+            Self::Impaired => "impaired",
+        }
+    }
+}
+
+/// `v1/health`.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct HealthReport {
+    /// The worst impact among `alerts`.
+    pub health: ClusterHealth,
+    /// The conditions that hold, the most urgent first.
+    pub alerts: Vec<Alert>,
+}
+
 /// `v1/overview`.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Overview {
@@ -125,6 +161,9 @@ pub struct Overview {
     pub pools: Vec<Pool>,
     /// Of all volumes.
     pub activity: Rates,
+    /// The worst impact among `alerts`. An older leader does not send it.
+    #[serde(default)]
+    pub health: ClusterHealth,
     /// What somebody should look at, worst first.
     pub alerts: Vec<Alert>,
 }
@@ -189,6 +228,12 @@ pub struct Alert {
     pub subjects: Vec<String>,
     /// How many there are.
     pub count: u64,
+    /// The health of a cluster with this condition, whether it fires or not.
+    #[serde(default)]
+    pub impact: ClusterHealth,
+    /// The operator's next step.
+    #[serde(default)]
+    pub action: String,
 }
 
 /// `v1/history`.

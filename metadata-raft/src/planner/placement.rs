@@ -174,6 +174,16 @@ pub fn takes_replicas(state: &State, view: &dyn DiskView, disk: &Disk) -> bool {
         && is_below(view.used_bytes(disk.id), disk.capacity_bytes, FULL_PERCENT)
 }
 
+/// Whether a lack of space keeps a pool from placing a volume. A lack of live failure domains does
+/// not count.
+pub fn is_full(state: &State, view: &dyn DiskView, spec: &PoolSpec) -> bool {
+    let candidates = candidates(state, view, spec);
+    let all: BTreeSet<_> = candidates.iter().map(|c| &c.domain).collect();
+    let with_room = candidates.iter().filter(|c| c.has_room(1));
+    let with_room: BTreeSet<_> = with_room.map(|c| &c.domain).collect();
+    with_room.len() < all.len().min(usize::from(spec.replicas))
+}
+
 /// Whether less than so many per cent are used.
 pub(super) fn is_below(used: u64, capacity: u64, percent: u64) -> bool {
     u128::from(used) * 100 < u128::from(capacity) * u128::from(percent)

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use ashlar_proto::ids::{ClientId, DiskId, NodeId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
 
-use super::alerts::Lasting;
 use super::convert;
+use super::health::Onsets;
 use super::member::{Fault, Member, leads};
 use super::volumes::unix_ms;
 use crate::dashboard::view::{Rates, Sample};
@@ -46,8 +46,8 @@ pub struct Board {
     disks: BTreeMap<DiskId, Meter>,
     /// Oldest first.
     pub history: VecDeque<Sample>,
-    /// Conditions that somebody should look at.
-    pub alerts: Lasting,
+    /// When each health condition began.
+    pub onsets: Onsets,
     /// Since when this member leads.
     pub since: Option<Instant>,
     looked: Option<Instant>,
@@ -244,16 +244,13 @@ pub async fn run(member: Arc<Member>) {
 
 impl Member {
     fn sample(&self, now: Instant) {
-        let silent = self.silent_members();
-        let repairs = self.repairs.lock();
-        let repairs = repairs.unwrap_or_else(PoisonError::into_inner).clone();
         self.with_view(|state, view| {
             let used = state.disks().map(|d| view.used_bytes(d.id)).sum();
             let mut board = self.activity.lock();
             board.sample(now, unix_ms(), state, used);
-            let conditions = super::alerts::judge(state, view, &board, &silent, &repairs);
-            board.alerts.now(now, conditions);
         });
+        // Conditions age also while no reader asks for them.
+        self.health();
     }
 
     pub(super) async fn report_activity(

@@ -1,6 +1,6 @@
 //! What a member tells of itself and, while it leads, of the cluster: collected at a scrape.
 //!
-//! Invariant: one pass over the volumes per scrape, under the state's read lock, nothing in between.
+//! Invariant: two passes over the volumes per scrape, one of them for `health`.
 
 use std::sync::{Arc, PoisonError};
 
@@ -13,7 +13,7 @@ use super::member::Member;
 use super::views::health;
 use crate::dashboard::view::Health;
 use crate::metrics;
-use crate::model::{Attachment, Node, State, Volume, attacher_id, view};
+use crate::model::{Node, State, Volume, attacher_id, view};
 use crate::planner::DiskView;
 
 /// Name of the metadata service for the gRPC health service.
@@ -26,7 +26,6 @@ struct Counts {
     degraded: u64,
     waiting: u64,
     attached: u64,
-    silent: u64,
     in_sync: u64,
     rebuilding: u64,
     stale: u64,
@@ -34,7 +33,7 @@ struct Counts {
 
 impl Counts {
     /// Of a deleted volume that is kept for its snapshots only the replicas count.
-    fn add(&mut self, state: &State, volume: &Volume, node_alive: impl Fn(&Attachment) -> bool) {
+    fn add(&mut self, state: &State, volume: &Volume) {
         for (_, replica) in volume.all_replicas() {
             match replica.state {
                 ReplicaState::InSync => self.in_sync += 1,
@@ -50,10 +49,7 @@ impl Counts {
             Health::Degraded => self.degraded += 1,
             Health::Ok => self.ok += 1,
         }
-        if let Some(writer) = state.writer(volume) {
-            self.attached += 1;
-            self.silent += u64::from(!node_alive(writer));
-        }
+        self.attached += u64::from(state.writer(volume).is_some());
     }
 }
 
@@ -103,6 +99,7 @@ impl Member {
         scrape.set(&metrics::MEMBERS, &["voter"], voters);
         scrape.set(&metrics::MEMBERS, &["learner"], learners);
         if leads {
+            self.collect_health(scrape);
             self.with_view(|state, view| collect_cluster(scrape, state, view));
             let repairs = self.repairs.lock().unwrap_or_else(PoisonError::into_inner);
             let put = |label: &str, n: u32| scrape.set(&metrics::REPLICAS_TO_MOVE, &[label], n);
@@ -153,19 +150,13 @@ pub(super) fn is_missed(state: &State, view: &View<'_>, node: &Node) -> bool {
 fn collect_cluster(scrape: &Scrape, state: &State, view: &View<'_>) {
     let mut counts = Counts::default();
     for volume in state.volumes() {
-        counts.add(state, volume, |writer| {
-            // Only storage daemons send heartbeats: of a client elsewhere nothing is known.
-            state.node(writer.node).is_none_or(|node| {
-                only_attaches(node) || view.liveness.node_alive(view.now, node.id)
-            })
-        });
+        counts.add(state, volume);
     }
     let put = |metric: &Metric, label: &str, value: u64| scrape.set(metric, &[label], value);
     put(&metrics::VOLUMES, "ok", counts.ok);
     put(&metrics::VOLUMES, "degraded", counts.degraded);
     put(&metrics::VOLUMES, "waiting", counts.waiting);
     scrape.set(&metrics::VOLUMES_ATTACHED, &[], counts.attached);
-    scrape.set(&metrics::ATTACHMENTS_SILENT, &[], counts.silent);
     put(&metrics::REPLICAS, "in_sync", counts.in_sync);
     put(&metrics::REPLICAS, "rebuilding", counts.rebuilding);
     put(&metrics::REPLICAS, "stale", counts.stale);

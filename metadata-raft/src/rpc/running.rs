@@ -219,7 +219,10 @@ impl Running {
             Box::pin(timers::run(options.id, raft, contact.clone())),
             Box::pin(follow_role(member.clone(), role.clone(), contact)),
             Box::pin(super::members::complete_changes(member.clone())),
-            Box::pin(super::address_loop::run(member.clone(), options.bootstrap.clone())),
+            Box::pin(super::address_loop::run(
+                member.clone(),
+                options.bootstrap.clone(),
+            )),
             Box::pin(super::repair_loop::run(member.clone())),
             Box::pin(super::move_loop::run(
                 member.clone(),

@@ -22,7 +22,9 @@ pub async fn run(member: Arc<Member>) {
         let looked = round(&member).await;
         let busy = !looked || member.shared.state().snapshots().is_busy();
         let period = if busy { PERIOD } else { RESYNC_PERIOD };
-        reconciler.pause(period, Some(&member.takings.attention)).await;
+        reconciler
+            .pause(period, Some(&member.takings.attention))
+            .await;
     }
 }
 

@@ -49,3 +49,39 @@ async fn a_member_is_not_taken_out_if_the_others_could_decide_nothing_then() {
     client.remove_member(remove(dead)).await.unwrap();
     assert_eq!(cluster.voters().await, 2);
 }
+
+/// Waits until every running member records these addresses.
+async fn all_record(cluster: &Cluster, addresses: &BTreeMap<u64, SocketAddr>) {
+    let wanted: Vec<_> = addresses.values().map(ToString::to_string).collect();
+    let records = |running: &Running| {
+        let members = running.member.cluster().members.into_iter();
+        members.map(|m| m.address).collect::<Vec<_>>() == wanted
+    };
+    eventually("the addresses are recorded", || async {
+        cluster.members.values().all(records).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_that_all_moved_find_each_other_and_record_their_new_addresses() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.populate().await;
+    for i in 1..=3 {
+        cluster.kill(i).await;
+    }
+    // Member 1 takes the former address of member 2.
+    let moved = [cluster.addresses[&2], free_address(), free_address()];
+    cluster.addresses = (1..).zip(moved).collect();
+    for i in 1..=3 {
+        cluster.start_member(i).await;
+    }
+    all_record(&cluster, &cluster.addresses).await;
+    for i in 1..=3 {
+        let pools = eventually("a forwarded request", || async {
+            let request = pb::ListPoolsRequest::default();
+            cluster.client(i).list_pools(request).await.ok()
+        });
+        assert_eq!(pools.await.into_inner().pools[0].name, "p");
+    }
+}

@@ -25,7 +25,7 @@ use crate::model::{State, Volume};
 
 /// What there is.
 const VIEWS: &str =
-    "v1/overview, v1/history, v1/nodes, v1/volumes, v1/rebuilds, v1/audit and v1/usage";
+    "v1/overview, v1/health, v1/history, v1/nodes, v1/volumes, v1/rebuilds, v1/audit and v1/usage";
 
 /// Whether a volume's replicas suffice.
 pub(super) fn health(volume: &Volume) -> view::Health {
@@ -65,8 +65,13 @@ impl Member {
         if self.role.borrow().leading_term.is_none() {
             return Err(Fault::NotLeader);
         }
-        self.activity.lock().look(Instant::now());
         let query = Query::parse(&request.query)?;
+        // Probes ask for this all the time, so it must not make clients report more often.
+        if request.path == "v1/health" {
+            let json = json(&query, &self.health())?;
+            return Ok(pb::View { json });
+        }
+        self.activity.lock().look(Instant::now());
         let json = match request.path.as_str() {
             "v1/overview" => json(&query, &self.overview())?,
             "v1/history" => {

@@ -13,9 +13,6 @@ use crate::model::view as model_view;
 use crate::rpc::activity::SAMPLE_PERIOD;
 use crate::rpc::volumes::unix_ms;
 
-/// A member that did not answer the leader for so long is silent.
-const MEMBER_SILENT: Duration = Duration::from_secs(10);
-
 type Counts = BTreeMap<String, u64>;
 
 fn count(counts: &mut Counts, name: &str) {
@@ -29,7 +26,7 @@ fn zeroes(names: [&str; 3]) -> Counts {
 
 impl Member {
     /// Time since each other member answered this one, which leads; `None`: never since then.
-    fn member_silence(&self) -> BTreeMap<u64, Option<Duration>> {
+    pub(in crate::rpc) fn member_silence(&self) -> BTreeMap<u64, Option<Duration>> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let heard = metrics.heartbeat.iter().flatten();
@@ -37,13 +34,6 @@ impl Member {
         let silence =
             others.map(|(id, at)| (*id, at.as_ref().map(|at| openraft::Instant::elapsed(&**at))));
         silence.collect()
-    }
-
-    /// Members that do not answer.
-    pub(in crate::rpc) fn silent_members(&self) -> Vec<u64> {
-        let silence = self.member_silence().into_iter();
-        let silent = silence.filter(|(_, age)| age.is_none_or(|age| age > MEMBER_SILENT));
-        silent.map(|(id, _)| id).collect()
     }
 
     pub(super) fn overview(&self) -> view::Overview {
@@ -61,7 +51,11 @@ impl Member {
         });
         let in_touch = self.role.borrow().in_touch;
         let scene = self.with_scene(cluster_now);
+        let view::HealthReport { health, mut alerts } = self.health();
+        alerts.sort_by_key(|alert| !alert.firing);
         view::Overview {
+            health,
+            alerts,
             unix_ms: unix_ms(),
             cluster_id: self.shared.state().cluster().to_string(),
             release: level::RELEASE.to_owned(),
@@ -88,7 +82,6 @@ fn cluster_now(scene: &Scene<'_>) -> view::Overview {
         replicas: zeroes(["in_sync", "rebuilding", "stale"]),
         nodes: zeroes(["alive", "silent", "attach_only"]),
         disks: zeroes(["alive", "silent", "failed"]),
-        alerts: scene.board.alerts.tell(view.now),
         leading_seconds: scene.board.since.map_or(0, |s: Instant| {
             view.now.saturating_duration_since(s).as_secs()
         }),

@@ -1,0 +1,230 @@
+//! Health rules: the conditions that the leader detects, and what each means for the cluster.
+//!
+//! Invariant: each rule is an alert of charts/ashlar/rules.yaml with the same name, severity and
+//! waiting time. A test compares them.
+
+use std::time::Duration;
+
+use crate::dashboard::view::ClusterHealth::{self, Degraded, Impaired, Ok};
+
+/// A kind of condition.
+#[derive(PartialEq, Eq, Debug)]
+pub struct Rule {
+    /// The name of its alert and of its runbook.
+    pub name: &'static str,
+    pub severity: &'static str,
+    /// How long the condition must last before its alert fires. Its impact counts at once.
+    pub wait: Duration,
+    /// The health of a cluster with this condition. `Ok` makes the rule an advisory.
+    pub impact: ClusterHealth,
+    pub summary: &'static str,
+    /// The operator's next step.
+    pub action: &'static str,
+}
+
+pub const NO_QUORUM: Rule = Rule {
+    name: "AshlarNoMetadataLeader",
+    severity: "critical",
+    wait: Duration::from_secs(60),
+    impact: Impaired,
+    summary: "The metadata leader has lost its quorum",
+    action: "Start the missing metadata members, or restore the network between them.",
+};
+pub const UNAVAILABLE: Rule = Rule {
+    name: "AshlarVolumeUnavailable",
+    severity: "critical",
+    wait: Duration::from_secs(60),
+    impact: Impaired,
+    summary: "Volumes have no in-sync replica on a live disk",
+    action: "Bring back a disk or node that `ashlar replica list VOLUME` shows as in sync.",
+};
+pub const ROLLED_BACK: Rule = Rule {
+    name: "AshlarReplicaRolledBack",
+    severity: "critical",
+    wait: Duration::from_secs(60),
+    impact: Degraded,
+    summary: "Replicas went back in time and are not read",
+    action: "Wait for the rebuild. If no other replica is left, see `ashlar replica promote`.",
+};
+pub const WAITS: Rule = Rule {
+    name: "AshlarVolumeWaits",
+    severity: "critical",
+    wait: Duration::from_secs(60),
+    impact: Impaired,
+    summary: "Volumes have too few replicas in sync: their writes wait",
+    action: "Bring back the disks that `ashlar replica list VOLUME` shows as stale.",
+};
+pub const STALLED: Rule = Rule {
+    name: "AshlarVolumeStalled",
+    severity: "critical",
+    wait: Duration::from_secs(30),
+    impact: Impaired,
+    summary: "Volumes have requests in flight, and none completes",
+    action: "Check `ashlar replica list VOLUME` and the log of the volume's nbd-client.",
+};
+pub const NO_SLOTS: Rule = Rule {
+    name: "AshlarVolumeNoReplicaSlots",
+    severity: "critical",
+    wait: Duration::from_secs(60),
+    impact: Impaired,
+    summary: "Volumes cannot be written, because their disks have no free replica slot",
+    action: "Move their replicas with `ashlar replica move VOLUME DISK`, add disks, or delete \
+             unused volumes.",
+};
+pub const ERRORS: Rule = Rule {
+    name: "AshlarVolumeErrors",
+    severity: "critical",
+    wait: Duration::ZERO,
+    impact: Degraded,
+    summary: "Requests to volumes fail",
+    action: "Check for full disks with `ashlar disk list`, then the log of the volume's \
+             nbd-client.",
+};
+pub const UNMENDED: Rule = Rule {
+    name: "AshlarUnmendedBlocks",
+    severity: "critical",
+    wait: Duration::from_secs(5 * 60),
+    impact: Degraded,
+    summary: "Scrubs found blocks that no replica has intact",
+    action: "See `ashlar scrub status VOLUME`. Rewrite the blocks, or restore a snapshot or \
+             backup.",
+};
+pub const DISK_FAILED: Rule = Rule {
+    name: "AshlarDiskFailed",
+    severity: "critical",
+    wait: Duration::from_secs(60),
+    impact: Degraded,
+    summary: "Disks failed",
+    action: "Replace the disks. Their replicas move to other disks automatically.",
+};
+pub const POOL_FULL: Rule = Rule {
+    name: "AshlarPoolFull",
+    severity: "critical",
+    wait: Duration::from_secs(5 * 60),
+    impact: Degraded,
+    summary: "Pools have no space for a new volume, and writes fail once a disk is full",
+    action: "Add disks, delete volumes or snapshots, or run fstrim in the volumes.",
+};
+pub const MEMBER_DOWN: Rule = Rule {
+    name: "AshlarMetadataMemberDown",
+    severity: "warning",
+    wait: Duration::from_secs(5 * 60),
+    impact: Degraded,
+    summary: "Metadata members do not respond to the leader",
+    action: "Start them. If one is gone for good, add a new member and run `ashlar cluster \
+             remove-member ID`.",
+};
+pub const NODE_SILENT: Rule = Rule {
+    name: "AshlarNodeSilent",
+    severity: "warning",
+    wait: Duration::from_secs(5 * 60),
+    impact: Degraded,
+    summary: "Storage nodes send no heartbeats",
+    action: "Start the node or its storage daemon, and check its network and its log.",
+};
+pub const DISK_DOWN: Rule = Rule {
+    name: "AshlarDiskDown",
+    severity: "warning",
+    wait: Duration::from_secs(5 * 60),
+    impact: Degraded,
+    summary: "Disks of running nodes are hung or missing",
+    action: "Check the kernel log and the storage daemon's log on the node.",
+};
+pub const DEGRADED: Rule = Rule {
+    name: "AshlarReplicaDegraded",
+    severity: "warning",
+    wait: Duration::from_secs(15 * 60),
+    impact: Degraded,
+    summary: "Volumes lack replicas",
+    action: "Follow the rebuilds with `ashlar cluster repairs`.",
+};
+pub const STUCK: Rule = Rule {
+    name: "AshlarStuckAttachment",
+    severity: "warning",
+    wait: Duration::from_secs(10 * 60),
+    impact: Degraded,
+    summary: "Volumes are attached to clients or nodes that are unreachable",
+    action: "Bring the client back. If it is gone for good, run `ashlar volume detach VOLUME`.",
+};
+pub const SCHEDULE: Rule = Rule {
+    name: "AshlarScheduleFailed",
+    severity: "warning",
+    wait: Duration::ZERO,
+    impact: Degraded,
+    summary: "Scheduled snapshots or backups were not made",
+    action: "See the cause with `ashlar schedule show NAME`. The next run clears this condition.",
+};
+pub const NO_ZONES: Rule = Rule {
+    name: "AshlarPoolZonesMissing",
+    severity: "warning",
+    wait: Duration::from_secs(15 * 60),
+    impact: Degraded,
+    summary: "Pools spread replicas by zone, but have disks on nodes without a zone",
+    action: "Give each node the label topology.kubernetes.io/zone, and restart its storage daemon.",
+};
+pub const UNPLACED: Rule = Rule {
+    name: "AshlarReplicaUnplaced",
+    severity: "warning",
+    wait: Duration::from_secs(15 * 60),
+    impact: Ok,
+    summary: "Replicas have to leave their disks, and no other disk can take them",
+    action: "See the reason with `ashlar cluster repairs`. Add disks, or end a cordon.",
+};
+pub const DISK_FULL: Rule = Rule {
+    name: "AshlarDiskNearlyFull",
+    severity: "warning",
+    wait: Duration::from_secs(15 * 60),
+    impact: Ok,
+    summary: "Disks are nearly full",
+    action: "Add disks, delete volumes or snapshots, or run fstrim in the volumes.",
+};
+pub const SLOW: Rule = Rule {
+    name: "AshlarHighLatency",
+    severity: "warning",
+    wait: Duration::from_secs(10 * 60),
+    impact: Ok,
+    summary: "Requests to volumes are slow",
+    action: "Look for a slow or busy disk with `ashlar top`.",
+};
+pub const BAD_BLOCKS: Rule = Rule {
+    name: "AshlarBadBlocks",
+    severity: "warning",
+    wait: Duration::ZERO,
+    impact: Ok,
+    summary: "Disks returned bad blocks",
+    action: "The blocks are repaired from other replicas. Replace a disk that does it again.",
+};
+pub const CERTIFICATE: Rule = Rule {
+    name: "AshlarCertificateExpires",
+    severity: "warning",
+    wait: Duration::from_secs(60 * 60),
+    impact: Ok,
+    summary: "The certificate of the leader expires within 14 days",
+    action: "Renew the certificates. `ashlar certs show DIR` shows when one expires.",
+};
+
+/// All rules, the most urgent first.
+pub const ALL: [&Rule; 22] = [
+    &NO_QUORUM,
+    &UNAVAILABLE,
+    &ROLLED_BACK,
+    &WAITS,
+    &STALLED,
+    &NO_SLOTS,
+    &ERRORS,
+    &UNMENDED,
+    &DISK_FAILED,
+    &POOL_FULL,
+    &MEMBER_DOWN,
+    &NODE_SILENT,
+    &DISK_DOWN,
+    &DEGRADED,
+    &STUCK,
+    &SCHEDULE,
+    &NO_ZONES,
+    &UNPLACED,
+    &DISK_FULL,
+    &SLOW,
+    &BAD_BLOCKS,
+    &CERTIFICATE,
+];
