@@ -2,8 +2,11 @@
 //!
 //! An estimate from what the disks have promised already; placement has the last word. So requests share what metadata said some seconds ago:
 //! each minute the provisioner asks for every node and StorageClass, one after the other.
+//!
+//! The provisioner rewrites one object per node and StorageClass whenever the answer changes. The
+//! answer is rounded, so that most new volumes change no object.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -20,6 +23,9 @@ use crate::{rpc, validate};
 
 /// So long an inventory is good for further requests.
 const FRESH: Duration = Duration::from_secs(5);
+
+/// Significant bits of a reported capacity. The error is below 1/64.
+const SIGNIFICANT_BITS: u32 = 7;
 
 /// What there is room on.
 #[derive(Debug, Default)]
@@ -92,6 +98,8 @@ impl ControllerService {
             Some(name) => name.clone(),
             None => the_only_pool(&inventory.pools)?,
         };
+        let names = inventory.nodes.iter().map(|n| n.name.as_str());
+        let node = node.as_deref().map(|v| topology::node_name(v, names));
         let available = match inventory.pools.iter().find(|p| p.name == name) {
             None => 0,
             Some(pool) => available(
@@ -99,9 +107,10 @@ impl ControllerService {
                 &inventory.nodes,
                 &inventory.disks,
                 parameters.attributes.replicas,
-                node.as_deref(),
+                node,
             ),
         };
+        let available = round_down(available);
         let least = validate::volume_bytes_min(&capabilities, &parameters);
         Ok(rpc::GetCapacityResponse {
             available_capacity: signed(available),
@@ -109,6 +118,12 @@ impl ControllerService {
             minimum_volume_size: Some(signed(least)),
         })
     }
+}
+
+/// Keeps the [`SIGNIFICANT_BITS`] highest bits.
+fn round_down(bytes: u64) -> u64 {
+    let dropped = (u64::BITS - bytes.leading_zeros()).saturating_sub(SIGNIFICANT_BITS);
+    (bytes >> dropped) << dropped
 }
 
 /// Bytes for one more volume in the pool; with `near`, one replica of it must go to that node.
@@ -125,8 +140,9 @@ fn available(
     // Replicas of a group go to different domains, so room counts per domain.
     let mut rooms: BTreeMap<String, u64> = BTreeMap::new();
     let mut near_room = 0_u64;
+    let nodes: HashMap<_, _> = nodes.iter().map(|n| (&n.node_id, n)).collect();
     for disk in disks {
-        let node = nodes.iter().find(|n| n.node_id == disk.node_id);
+        let node = nodes.get(&disk.node_id).copied();
         if !disk.takes_replicas || !selected(spec, node, disk) {
             continue;
         }
@@ -203,6 +219,17 @@ mod tests {
         assert!(last.fresh(asked + FRESH).is_none());
         last.forget();
         assert!(last.fresh(asked).is_none());
+    }
+
+    #[test]
+    fn a_thousand_new_volumes_change_the_reported_capacity_of_a_large_pool_at_most_once() {
+        let (pool, volume) = (3_000_000_000_000_000_u64, 10_u64 << 30);
+        let mut reported: Vec<u64> = (0..1000).map(|n| round_down(pool - n * volume)).collect();
+        reported.dedup();
+        assert!(reported.len() <= 2, "{reported:?}");
+        for bytes in [0, 1, 127, 129, 1 << 30, pool, u64::MAX] {
+            assert!(bytes - round_down(bytes) <= bytes / 64, "{bytes}");
+        }
     }
 
     #[test]
