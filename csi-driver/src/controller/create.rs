@@ -4,6 +4,8 @@
 //! if it is what was asked for, or can be made so ([`Attributes`]). The volume's labels say what it was made with. Who is refused for good
 //! has no volume: external-provisioner deletes nothing then.
 
+use std::time::{Duration, Instant};
+
 use ashlar_platform::random::request_id;
 use ashlar_platform::telemetry;
 use ashlar_proto::placement::Placement;
@@ -18,6 +20,11 @@ use crate::metadata::Metadata;
 use crate::parameters::{NAME_LABEL, Parameters};
 use crate::validate::{Access, Capability, Range};
 use crate::{rpc, shares, topology, validate, volume_id};
+
+/// Time that a request waits for the added replicas of a clone before the caller must retry.
+const REBUILD_WAIT: Duration = Duration::from_secs(10);
+/// Pause between two polls of those replicas.
+const REBUILD_POLL: Duration = Duration::from_millis(250);
 
 /// What a caller wishes for.
 struct Wish {
@@ -104,6 +111,11 @@ impl Wish {
         self.source.is_some() && Source::of(volume) == self.source && !self.is_in_pool(volume)
     }
 
+    /// Whether a volume is a clone that may still have its source's number of replicas.
+    fn is_new_clone(&self, volume: &pb::Volume) -> bool {
+        self.source.is_some() && volume.publications.is_empty()
+    }
+
     /// The existing volume, if it is what is wished for, but for what a VolumeAttributesClass may change of it.
     fn accept(&self, volume: pb::Volume) -> Result<pb::Volume> {
         let differs = |what: &str| {
@@ -127,11 +139,11 @@ impl Wish {
         if !self.is_in_pool(&volume) {
             return differs("pool");
         }
-        if !parameters
-            .attributes
-            .without(&self.attributes)
-            .fits(&volume)
-        {
+        let mut fixed = parameters.attributes.without(&self.attributes);
+        if self.is_new_clone(&volume) {
+            (fixed.replicas, fixed.min_replicas) = (None, None);
+        }
+        if !fixed.fits(&volume) {
             return differs("placement or number of replicas, or with other limits");
         }
         // Names in Kubernetes are for people, and the placement was compared; everything else of ours must agree.
@@ -150,24 +162,29 @@ impl Wish {
     }
 
     /// Whether a volume is a copy that was begun for this wish, never became what was wished for, and was never used.
-    fn is_remains(&self, volume: &pb::Volume) -> bool {
+    fn is_remains(&self, volume: &pb::Volume, wanted: &Attributes) -> bool {
         let is_ours = volume.labels.get(NAME_LABEL) == Some(&self.csi_name)
             && self.source.is_some()
             && Source::of(volume) == self.source;
         let is_unused = !volume.opened_once && volume.publications.is_empty();
-        let is_done = self.is_in_pool(volume) && self.attributes.fits(volume);
+        let is_done = self.is_in_pool(volume) && wanted.fits(volume);
         is_ours && is_unused && !is_done
     }
 
     /// The volume that is wished for.
-    async fn fulfil(&self, metadata: &Metadata) -> Result<pb::Volume> {
+    async fn fulfil(mut self, metadata: &Metadata) -> Result<pb::Volume> {
+        if let Some(value) = self.near.as_deref().filter(|v| topology::is_shortened(v)) {
+            let nodes = metadata.nodes().await?;
+            let names = nodes.iter().map(|node| node.name.as_str());
+            self.near = Some(topology::node_name(value, names).to_owned());
+        }
         let outcome = Box::pin(self.find_or_make(metadata)).await;
         // A copy becomes what is wished for in several steps, and the last ones may be refused.
         let is_final = |e: &Error| !e.is_pending() && e.code() != Code::AlreadyExists;
         if self.source.is_some()
             && outcome.as_ref().is_err_and(is_final)
             && let Some(volume) = metadata.volume_named(&self.name).await?
-            && self.is_remains(&volume)
+            && self.is_remains(&volume, &self.wanted(metadata, &volume).await?)
         {
             let doing = format!("delete what there is of volume {}", self.csi_name);
             delete(metadata, &doing, volume.volume_id).await?;
@@ -203,10 +220,66 @@ impl Wish {
         Err(error)
     }
 
-    /// Has a volume made as its VolumeAttributesClass says.
+    /// The attributes to apply to a volume after its creation. A clone starts with its source's
+    /// replicas, and then gets the number that an empty volume of its class would have.
+    async fn wanted(&self, metadata: &Metadata, volume: &pb::Volume) -> Result<Attributes> {
+        if !self.is_new_clone(volume) {
+            return Ok(self.attributes);
+        }
+        let mut wanted = self.attributes.or(self.parameters.attributes);
+        if wanted.replicas.is_none() {
+            let name = self.parameters.pool.as_ref().unwrap_or(&volume.pool);
+            let pools = metadata.pools().await?;
+            let pool = pools.into_iter().find(|pool| pool.name == *name);
+            wanted.replicas = pool.and_then(|pool| pool.spec).map(|spec| spec.replicas);
+        }
+        Ok(wanted)
+    }
+
+    /// Applies the wanted attributes to a volume.
     async fn shape(&self, metadata: &Metadata, volume: pb::Volume) -> Result<pb::Volume> {
-        let modified = metadata.modify(volume, &self.attributes).await;
-        modified.map_err(not_yet)
+        let wanted = self.wanted(metadata, &volume).await?;
+        let mut volume = metadata.modify(volume, &wanted).await.map_err(not_yet)?;
+        // Until enough replicas are in sync every write would block, including the mount.
+        let deadline = Instant::now() + REBUILD_WAIT;
+        while self.is_new_clone(&volume) && awaits_added_replicas(&volume) {
+            if Instant::now() >= deadline {
+                return Err(Error::remote(
+                    format!("create volume {}", self.csi_name),
+                    Status::unavailable(format!(
+                        "the source has fewer replicas, and the additional ones are still being \
+                         built; see `ashlar volume show {}`",
+                        self.name
+                    )),
+                ));
+            }
+            tokio::time::sleep(REBUILD_POLL).await;
+            volume = metadata
+                .require(&volume_id::format(&volume.volume_id))
+                .await?;
+        }
+        Ok(volume)
+    }
+
+    /// Creates a clone on its source's disks, and then sends it to the class' pool. Surplus
+    /// replicas are dropped in between: the pool may be too small for them.
+    async fn make_clone(&self, metadata: &Metadata, size_bytes: u64) -> Result<pb::Volume> {
+        if let Some(pool) = &self.parameters.pool {
+            let pools = metadata.pools().await?;
+            if !pools.iter().any(|p| p.name == *pool) {
+                return Err(unknown_pool(pool, &pools));
+            }
+        }
+        let mut clone = self.ask(metadata, size_bytes, "").await?;
+        let wanted = self.wanted(metadata, &clone).await?;
+        if wanted.replicas.is_some_and(|n| n < clone.replicas) {
+            clone = metadata.modify(clone, &wanted).await.map_err(not_yet)?;
+        }
+        match &self.parameters.pool {
+            // Repeating the request with a pool starts the migration.
+            Some(pool) if !self.is_in_pool(&clone) => self.ask(metadata, size_bytes, pool).await,
+            _ => Ok(clone),
+        }
     }
 
     /// Has the volume made; metadata answer with the one that there is, if it is exactly so.
@@ -219,12 +292,13 @@ impl Wish {
         if let Some(source) = self.source {
             let encrypted = self.parameters.encryption.is_some();
             source.check_encryption(metadata, encrypted).await?;
+            return Box::pin(self.make_clone(metadata, size_bytes)).await;
         }
-        // Without a name: where the source is, or the only pool.
+        // Without a name: the only pool.
         let mut pool = self.parameters.pool.clone().unwrap_or_default();
         loop {
             let error = match self.ask(metadata, size_bytes, &pool).await {
-                Err(error) if error.code() == Code::NotFound && self.source.is_none() => error,
+                Err(error) if error.code() == Code::NotFound => error,
                 answer => return answer,
             };
             let pools = metadata.pools().await?;
@@ -237,19 +311,15 @@ impl Wish {
                 // Then it is the node that the volume was to be on.
                 return Err(Error::Exhausted(error.to_string()));
             }
-            return Err(Error::invalid(
-                "parameters[pool]",
-                format!("pool {pool:?} does not exist; accepted: {}", names(&pools)),
-            ));
+            return Err(unknown_pool(&pool, &pools));
         }
     }
 
     async fn ask(&self, metadata: &Metadata, size_bytes: u64, pool: &str) -> Result<pb::Volume> {
-        let class = self.parameters.attributes;
-        let mut attributes = self.attributes.or(class);
+        let mut attributes = self.attributes.or(self.parameters.attributes);
         if self.source.is_some() {
             // A copy begins with its source's replicas; other numbers come after.
-            (attributes.replicas, attributes.min_replicas) = (class.replicas, class.min_replicas);
+            (attributes.replicas, attributes.min_replicas) = (None, None);
         }
         let placement = attributes.placement.unwrap_or_default();
         let mut labels = self.parameters.labels(&self.csi_name);
@@ -266,7 +336,8 @@ impl Wish {
             groups: 0,
             labels,
             preferred_node: self.near.clone().unwrap_or_default(),
-            require_preferred_node: placement == Placement::Local,
+            // A clone starts on its source's disks. A local replica follows the pod later.
+            require_preferred_node: placement == Placement::Local && self.source.is_none(),
             restore: false,
             must_be_new: false,
         };
@@ -285,6 +356,21 @@ impl Wish {
         );
         Ok(volume)
     }
+}
+
+/// Whether a clone accepts no writes until replicas that it did not inherit have been built.
+fn awaits_added_replicas(clone: &pb::Volume) -> bool {
+    let counts = |r: &&pb::Replica| r.inherits || r.state() == pb::ReplicaState::InSync;
+    let is_short =
+        |g: &pb::Group| g.replicas.iter().filter(counts).count() < clone.min_replicas as usize;
+    clone.groups.iter().any(is_short)
+}
+
+fn unknown_pool(pool: &str, pools: &[pb::Pool]) -> Error {
+    Error::invalid(
+        "parameters[pool]",
+        format!("pool {pool:?} does not exist; accepted: {}", names(pools)),
+    )
 }
 
 /// What only a volume's state is in the way of comes later: a copy has other numbers of replicas when those that it has are in its pool. Deleted and
@@ -497,7 +583,7 @@ mod tests {
             source_snapshot_id: vec![7; 16],
             ..volume(&wish)
         };
-        assert!(wish.is_remains(&begun));
+        assert!(wish.is_remains(&begun, &wish.attributes));
         let changes: [fn(&mut pb::Volume); 5] = [
             |v| v.replicas = 5,
             |v| v.opened_once = true,
@@ -508,7 +594,7 @@ mod tests {
         for change in changes {
             let mut other = begun.clone();
             change(&mut other);
-            assert!(!wish.is_remains(&other), "{other:?}");
+            assert!(!wish.is_remains(&other, &wish.attributes), "{other:?}");
         }
     }
 
