@@ -52,6 +52,7 @@ budget! {
     readers: "clients that read while nobody holds the volume (at most one)",
     cares: "daemons that have the volume beside such a client",
     absences: "holders that are set aside",
+    rollbacks: "replicas that are restored from an earlier image (without rebuilds and snapshots)",
     drifts: "ticks in which one clock stands still",
 }
 

@@ -162,6 +162,17 @@ clauses! {
     CareKeepsSuspicion, "R11", "care-keeps-suspicion", "absence-and-power-loss",
         "A daemon does not serve then: else its flush ends the suspicion by which who comes back knows of the loss.";
 
+    OpenChecksFloor, "R12", "open-checks-floor", "rollback",
+        "An opener rejects a replica below the floor: else it serves the old data after a clean close.";
+    CloseRaisesFloor, "R12", "close-raises-floor", "rollback",
+        "A clean close waits until the floor covers every write: else an image from before the last write passes.";
+    ReconcileFromLowest, "R12", "reconcile-from-lowest", "rollback",
+        "Reconciliation starts at the lowest watermark: else a replica that passed the check stays without later writes.";
+    ReaderChecksFloor, "R12", "reader-checks-floor", "rollback-and-reader",
+        "A reader skips a replica below the floor: else it returns the old data.";
+    TombstoneBelowFloor, "R12", "tombstone-below-floor", "rollback-and-trim",
+        "A tombstone is forgotten only at or below the floor: else a restored replica brings trimmed data back.";
+
     SwitchDrains, "S2", "switch-drains", "snapshot",
         "The holder drains before it takes the number: else a late write changes the snapshot.";
     SwitchFlushes, "S2", "switch-flushes", "snapshot-and-power-loss",
@@ -181,12 +192,12 @@ clauses! {
 
 /// Which clauses are on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Clauses(u64);
+pub struct Clauses(u128);
 
-const _: () = assert!(Clause::ALL.len() <= u64::BITS as usize);
+const _: () = assert!(Clause::ALL.len() <= u128::BITS as usize);
 
 impl Clauses {
-    pub const EVERY: Clauses = Clauses(u64::MAX);
+    pub const EVERY: Clauses = Clauses(u128::MAX);
 
     pub fn without(self, clause: Clause) -> Self {
         Clauses(self.0 & !(1 << clause as u32))

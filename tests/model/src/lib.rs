@@ -1,4 +1,4 @@
-//! An explicit-state model of the replication rules (R0 to R11 in `ARCHITECTURE.md`), of snapshots
+//! An explicit-state model of the replication rules (R0 to R12 in `ARCHITECTURE.md`), of snapshots
 //! (`docs/snapshots.md`) and of shared mode: one file per rule.
 //!
 //! # How to read it
@@ -25,6 +25,7 @@
 //! - Leases by clocks that drift. Reads and renewals whose answers are slow.
 //! - A client that reads while nobody holds the volume, and is not told when somebody does; a daemon that rebuilds the volume beside it.
 //! - A holder that is set aside although it may live, daemons that have the volume meanwhile, and its return.
+//! - A node that boots from an earlier image, and the floor that exposes it.
 //! - A node that forwards a write to the holder, and lives on when the holder does not.
 //!
 //! # What is not
@@ -36,6 +37,7 @@
 //! - Processes of one client that follow each other, and what one notes for the next (R5).
 //! - Groups of volumes that are snapshotted together (S3: hold times); merged layers (S6, S7); clones.
 //! - Of shared mode all but W3 and W6: one node forwards one write, on a connection that brings nothing late (W4), and is never put out (W8).
+//! - Rollbacks together with rebuilds or snapshots, and of a disk that keeps its incarnation. The simulator has those.
 //! - Torn writes are lost ones here: a store that would show half of a block shows a bad one (R8).
 //! - Answers other than of reads and renewals arrive with what they answer; only requests are late. A flush and a fence are
 //!   applied and answered in one step.
@@ -61,6 +63,7 @@ pub mod oracle;
 pub mod r0_configuration;
 pub mod r10_readers;
 pub mod r11_absence;
+pub mod r12_rollback;
 pub mod r1_open;
 pub mod r2_reconcile;
 pub mod r3_write;
@@ -114,6 +117,7 @@ impl Model {
             replica.was_in_sync = replica.state == ReplicaState::InSync;
             replica.views[0].state = replica.state;
         }
+        r12_rollback::begin(self, &mut state);
         state
     }
 
@@ -132,6 +136,7 @@ impl Model {
         r9_trim::steps(self, state, steps);
         r10_readers::steps(self, state, steps);
         r11_absence::steps(self, state, steps);
+        r12_rollback::steps(self, state, steps);
         snapshots::steps(self, state, steps);
         shared_mode::steps(self, state, steps);
         clocks::steps(self, state, steps);

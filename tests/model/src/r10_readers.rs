@@ -13,6 +13,7 @@ use crate::clauses::Clause;
 use crate::clocks;
 use crate::explore::Steps;
 use crate::oracle;
+use crate::r12_rollback;
 use crate::state::{REPLICAS, Reader, ReplicaState, State, client_name, replica_name};
 
 pub fn steps(model: &Model, state: &State, steps: &mut Steps) {
@@ -93,6 +94,9 @@ fn read(model: &Model, state: &State, replica: usize, steps: &mut Steps) {
     let confirmed =
         clocks::lease_lasts(model, state.reader.age) || !model.has(Clause::ReaderConfirmed);
     if !from.read_by_reader || from.store.fence > state.reader.epoch || !confirmed {
+        return;
+    }
+    if r12_rollback::is_rejected(model, state, replica, Clause::ReaderChecksFloor) {
         return;
     }
     for block in 0..model.bounds.geometry.blocks() {

@@ -15,6 +15,7 @@ use crate::explore::Steps;
 use crate::r0_configuration;
 use crate::r10_readers;
 use crate::r11_absence;
+use crate::r12_rollback;
 use crate::shared_mode;
 use crate::snapshots;
 use crate::state::{
@@ -105,6 +106,9 @@ fn fence(model: &Model, state: &State, client: usize, replica: usize, steps: &mu
     if view.state != ReplicaState::InSync || view.fenced || target.store.fence > epoch {
         return;
     }
+    if r12_rollback::is_rejected(model, state, replica, Clause::OpenChecksFloor) {
+        return;
+    }
     let mut next = *state;
     let target = &mut next.replicas[replica];
     if model.has(Clause::OpenFences) {
@@ -180,7 +184,9 @@ fn close(model: &Model, state: &State, client: usize, steps: &mut Steps) {
     if me.phase != Phase::Serving || state.left.closes == 0 || !flushed || !idle {
         return;
     }
-    if !r0_configuration::accepts(model, state, client) {
+    if !r0_configuration::accepts(model, state, client)
+        || !r12_rollback::may_close(model, state, client)
+    {
         return;
     }
     let mut next = *state;

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - It begins when every replica in sync is fenced and of the incarnation that was fenced, so nothing it collects
 //!   changes any more.
-//! - Nothing at or below the highest watermark is looked at.
+//! - Nothing at or below the highest watermark is looked at; with a floor, the lowest (R12).
 //! - What is written keeps its version and its layer, and is durable when it is answered: with the flush of the fences
 //!   (R1), whatever an opener serves is durable on every replica that it keeps.
 
@@ -12,6 +12,7 @@ use crate::clauses::Clause;
 use crate::explore::Steps;
 use crate::oracle;
 use crate::r3_write;
+use crate::r12_rollback;
 use crate::state::{
     CLIENTS, Cell, Phase, ReplicaState, State, Version, Write, client_name, watermark_name,
 };
@@ -32,11 +33,9 @@ pub fn steps(model: &Model, state: &State, steps: &mut Steps) {
 fn collect(model: &Model, state: &State, client: usize, steps: &mut Steps) {
     let mut next = *state;
     next.clients[client].phase = Phase::Reconciling;
-    let watermark = state
-        .viewed(client, ReplicaState::InSync)
-        .map(|r| state.replicas[r].store.watermark)
-        .max()
-        .unwrap_or_default();
+    let in_sync = state.viewed(client, ReplicaState::InSync);
+    let watermarks = in_sync.map(|r| state.replicas[r].store.watermark);
+    let watermark = r12_rollback::reconcile_from(model, watermarks);
     let mut found = Vec::new();
     for place in 0..model.bounds.geometry.places() {
         let collected = state

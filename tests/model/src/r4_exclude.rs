@@ -15,6 +15,7 @@ use crate::explore::Steps;
 use crate::r0_configuration;
 use crate::r3_write;
 use crate::r5_recover;
+use crate::r12_rollback;
 use crate::state::{CLIENTS, Phase, REPLICAS, ReplicaState, State, client_name, replica_name};
 
 pub fn steps(model: &Model, state: &State, steps: &mut Steps) {
@@ -67,6 +68,7 @@ fn flush_survivor(model: &Model, state: &State, client: usize, replica: usize, s
 fn propose(model: &Model, state: &State, client: usize, replica: usize, steps: &mut Steps) {
     if state.replicas[replica].state == ReplicaState::Stale
         || !r0_configuration::accepts(model, state, client)
+        || !r12_rollback::may_exclude(model, state, replica)
     {
         return;
     }

@@ -9,6 +9,7 @@
 use crate::Model;
 use crate::clauses::Clause;
 use crate::explore::Steps;
+use crate::r12_rollback;
 use crate::state::{Content, State, Version, replica_name};
 
 pub fn steps(model: &Model, state: &State, steps: &mut Steps) {
@@ -29,6 +30,7 @@ fn forget(model: &Model, state: &State, replica: usize, place: usize, steps: &mu
     let below = cell.version <= store.watermark || !model.has(Clause::TombstoneBelowWatermark);
     if !tombstone
         || !below
+        || !r12_rollback::may_forget(model, state, cell.version)
         || (hides(model, state, replica, place) && model.has(Clause::TombstoneHidesNothing))
     {
         return;

@@ -67,6 +67,7 @@ pub fn all() -> Vec<Scenario> {
     all.extend(rebuilds());
     all.extend(time());
     all.extend(absences());
+    all.extend(rollbacks());
     all.extend(content());
     all.extend(snapshots());
     all.extend(shared());
@@ -193,6 +194,23 @@ fn absences() -> Vec<Scenario> {
         two(
             "all-absences",
             may!(writes 2, flushes 1, closes 1, opens 2, exclusions 1, absences 1),
+        ),
+    ]
+}
+
+fn rollbacks() -> Vec<Scenario> {
+    vec![
+        two(
+            "rollback",
+            may!(writes 1, flushes 2, closes 1, opens 1, exclusions 1, rollbacks 1),
+        ),
+        two(
+            "rollback-and-reader",
+            may!(writes 1, flushes 1, closes 1, readers 1, rollbacks 1),
+        ),
+        two(
+            "rollback-and-trim",
+            may!(writes 2, trims 1, flushes 2, opens 1, rollbacks 1),
         ),
     ]
 }

@@ -192,6 +192,14 @@ impl Store {
     }
 }
 
+/// A store as a hypervisor saved it (R12).
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub struct Image {
+    pub fence: Epoch,
+    pub cells: [Cell; PLACES],
+    pub watermark: Version,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum ReplicaState {
     Stale,
@@ -220,6 +228,8 @@ pub struct View {
     pub survivor_flushed: bool,
     /// By the flush in flight.
     pub flushed: bool,
+    /// The highest watermark that it has stored for this client (R12).
+    pub sealed: Version,
     /// Bits of the client's writes in flight: sent to it, and answered by it.
     pub sent: u8,
     pub applied: u8,
@@ -275,6 +285,10 @@ pub struct Replica {
     pub was_in_sync: bool,
     /// The reader found it in sync when Raft last confirmed it.
     pub read_by_reader: bool,
+    /// What it will be restored to.
+    pub image: Option<Image>,
+    /// It has been restored. For the bounds of the promise: no rule decides by it.
+    pub went_back: bool,
     pub views: [View; CLIENTS],
     pub messages: List<Message, MESSAGES>,
 }
@@ -374,6 +388,8 @@ pub struct Raft {
     pub snapshot: Snapshot,
     /// A client that was set aside, and may come back (R11).
     pub absent: Option<u8>,
+    /// A watermark that every replica in sync has stored (R12).
+    pub floor: Version,
 }
 
 /// The one write of a node that forwards to the holder.
