@@ -1,6 +1,6 @@
 //! The volume client of a node: opens volumes, replicates their writes, serves them over NBD.
 //!
-//! - [`engine`]: the volume session, rules R0-R11, sans-IO.
+//! - [`engine`]: the volume session, rules R0-R12, sans-IO.
 //! - [`nbd`]: the NBD protocol's server side, sans-IO.
 //! - [`client`]: reactor threads, connections and metadata access around the two.
 //! - [`extents`]: which bytes of a snapshot have data, or differ from another.

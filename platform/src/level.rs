@@ -11,6 +11,7 @@
 //! |---|---|
 //! | 1 | everything before there were levels |
 //! | 2 | the level itself, in the metadata log; limits of volumes, other numbers of replicas, another placement and another pool than they were made with; shared volumes; restores of backups; nodes that are removed; rebuilds and scrubs of volumes that are only read; clients that are set aside and come back; volumes that are taken from clients that are gone; removed disks that come back, and are cordoned; old copies of disks that are refused; labels of volumes that change |
+//! | 3 | floors of volumes, which expose replicas that went back in time; forced promotion of such a replica |
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -18,7 +19,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 /// What this release speaks.
-pub const LEVEL: u32 = 2;
+pub const LEVEL: u32 = 3;
 /// Of clusters and programs that say none.
 pub const FIRST: u32 = 1;
 /// This release, for people.

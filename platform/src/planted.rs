@@ -59,6 +59,8 @@ planted_bugs! {
     BelievesBadData, "R8", "Neither the daemon nor the client compares what is read with its checksum.";
     ComePastUnconfirmed, "W3", "A request begins although it touches a write whose sender may not have the answer.";
     CareEndsSuspicion, "R11", "A daemon flushes what all replicas may have lost of a client that is away.";
+    TrustRolledBack, "R12", "A replica whose watermark is below the floor is used like any other.";
+    ReconcileFromHighest, "R12", "Reconciliation starts at the highest watermark of the replicas.";
     ServeUnsettled, "W6", "A new holder serves before the unanswered writes of other sharers are settled.";
     // The daemon's engine.
     FenceAnsweredAtOnce, "R1", "A fence is answered while requests of lower epochs are under way.";

@@ -7,6 +7,7 @@ pub mod access;
 pub mod address;
 pub mod descriptor;
 pub mod disk_secret;
+pub mod floor;
 pub mod identity_conflict;
 pub mod ids;
 pub mod layers;

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::descriptor::{Parent, ReplicaDescriptor, VolumeDescriptor};
+use crate::floor::Floor;
 use crate::ids::{
     ChunkIndex, ClientId, DiskId, Epoch, GroupIndex, Incarnation, NodeId, ReplicaState,
     SnapshotNumber, VolumeId,
@@ -84,6 +85,12 @@ pub struct VolumeView {
     pub limits: Limits,
     /// Clients that use it together; `None`: it is not shared.
     pub sharing: Option<Sharing>,
+    /// What its replicas are known to have stored (R12); `None`: the cluster records no floors.
+    pub floor: Option<Floor>,
+    /// The same for the parent's replicas, until a clone's own replicas exist.
+    pub link_floor: Option<Floor>,
+    /// Disks with a replica that was rebuilt since the last complete scrub.
+    pub rebuilt: Vec<DiskId>,
     /// Grows with every change.
     pub revision: u64,
     /// Where the disks of the volume are reached.
@@ -247,6 +254,10 @@ impl VolumeView {
             Parent::of(id, SnapshotNumber(p.snapshot_number)).ok_or(bad("parent"))
         });
         let parent = parent.transpose()?;
+        let floor = |message: &Option<pb::Floor>| {
+            let read = |m| Floor::from_message(m).ok_or(bad("floor"));
+            message.as_ref().map(read).transpose()
+        };
         let client = |has: Option<&pb::Attachment>| ClientId::from_slice(&has?.client_id);
         let (holder, absent) = match volume.holder_absent {
             true => (None, volume.holder.as_ref()),
@@ -279,6 +290,11 @@ impl VolumeView {
             scrub: volume.scrub_number,
             limits: volume.limits.as_ref().map(Limits::from).unwrap_or_default(),
             sharing: volume.sharing.as_ref().map(Sharing::of).transpose()?,
+            floor: floor(&volume.floor)?,
+            link_floor: floor(&volume.link_floor)?,
+            rebuilt: (volume.rebuilt_disk_ids.iter())
+                .map(|id| DiskId::from_slice(id).ok_or(bad("rebuilt_disk_ids")))
+                .collect::<Result<_, _>>()?,
             revision: volume.revision,
             disks: endpoints,
             zone: String::new(),

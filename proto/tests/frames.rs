@@ -124,8 +124,23 @@ fn every_request() -> Vec<RequestBody> {
                 },
                 required: true,
                 whole: false,
+                floor: Version::ZERO,
             }),
         }),
+        RequestBody::Fence(Fence {
+            create: true,
+            rebuild_epoch: Epoch(0),
+            link: Some(FenceLink {
+                parent: Parent {
+                    volume: VolumeId([7; 16]),
+                    number: SnapshotNumber(3),
+                },
+                required: true,
+                whole: true,
+                floor: Version::new(4, 9),
+            }),
+        }),
+        RequestBody::Seal(Version::new(4, 9)),
         RequestBody::Configure(descriptor()),
         RequestBody::Write(write(2)),
         RequestBody::Trim(Trim {

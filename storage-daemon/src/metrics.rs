@@ -88,6 +88,7 @@ impl EngineCounters {
             | RequestBody::PullStart(_)
             | RequestBody::PullStatus { .. }
             | RequestBody::Layers(_)
+            | RequestBody::Seal(_)
             | RequestBody::Present(_)
             | RequestBody::Join(_)
             | RequestBody::Forward(_)

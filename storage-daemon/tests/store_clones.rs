@@ -94,6 +94,7 @@ fn a_clone_is_not_made_without_its_parent_unless_it_is_rebuilt() {
             },
             required,
             whole: false,
+            floor: Default::default(),
         }),
     };
     assert_eq!(w.h.call(fence(true, 0)), Err(StoreError::NoParent));
@@ -417,6 +418,7 @@ fn a_clone_of_a_damaged_replica_that_is_being_rebuilt_is_damaged() {
         parent,
         required: true,
         whole: true,
+        floor: Default::default(),
     });
     assert!(!fence(3, 9, link), "its rebuild finds out");
     assert!(!fence(1, 9, None), "nothing is claimed of it any more");

@@ -571,6 +571,28 @@ fn an_idle_store_comes_to_rest() {
 }
 
 #[test]
+fn a_sealed_watermark_survives_a_power_cut_and_never_falls() {
+    let seal = |watermark| StoreRequest::Seal {
+        volume: VOLUME,
+        watermark,
+    };
+    for seed in 0..20 {
+        let mut h = Harness::open(TestDisk::formatted(&options(16 << 20, 1 << 20)), 1, seed);
+        h.create(VOLUME, 1);
+        h.call(write(0, 0, 1, v(7))).unwrap();
+        assert_eq!(h.call(seal(v(7))), Ok(StoreReply::Done));
+        assert_eq!(h.call(seal(v(3))), Ok(StoreReply::Done));
+        let mut h = Harness::open(h.disk.after_power_cut(Cut::LoseAll), 2, seed);
+        let found = h.call(StoreRequest::GetReplica { volume: VOLUME });
+        assert!(
+            matches!(&found, Ok(StoreReply::Replica(r)) if r.watermark == v(7)),
+            "{found:?}"
+        );
+        assert_eq!(h.read_checked(0, 0, 1), vec![(BlockState::Data, v(7))]);
+    }
+}
+
+#[test]
 fn a_failed_write_or_sync_poisons_the_store() {
     for sync in [false, true] {
         let mut h = fresh();

@@ -34,6 +34,7 @@ mod e2e_postgres;
 mod e2e_promotion;
 mod e2e_readers;
 mod e2e_readiness;
+mod e2e_rollback;
 mod e2e_schedule;
 mod e2e_scrub;
 mod e2e_secrets;

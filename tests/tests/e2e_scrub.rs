@@ -7,9 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use ashlar_platform::sim::Rng;
-use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, NbdClient, wait_until};
+use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, NbdClient, lose_writes, wait_until};
 use serde_json::Value;
-use storage_daemon::format::{SUPERBLOCK_OFFSETS, Superblock};
 
 const BLOCKS: u64 = 4096;
 
@@ -125,22 +124,60 @@ fn flipped_bits_are_found_and_mended_before_anybody_reads_them() {
     assert!(export.stop().success());
 }
 
-/// Puts an old image back as a disk that has lost writes, and still has the last superblock: nothing tells that anything is missing.
-fn lose_silently(disk: &Path, past: &Path) {
-    let superblock = |path: &Path| {
-        let mut bytes = [0; 512];
-        let file = std::fs::File::open(path).unwrap();
-        file.read_exact_at(&mut bytes, SUPERBLOCK_OFFSETS[0])
-            .unwrap();
-        Superblock::decode(&bytes).unwrap()
+/// The disk loses what was written to a volume since the image, and nothing tells that it is missing.
+fn lose_silently(cluster: &Cluster, volume: &str, disk: &Path, past: &Path) {
+    let shown = cluster.json(&["volume", "show", volume]);
+    let id = shown["id"].as_str().unwrap().parse().unwrap();
+    lose_writes(disk, past, id, count(&shown, "epoch"));
+}
+
+#[test]
+fn a_hole_that_a_rebuild_copied_is_repaired() {
+    let cluster = Cluster::up(ClusterSpec {
+        members: 1,
+        disk_size: "256MiB",
+        scrub_interval: Some(0),
+        ..ClusterSpec::default()
+    });
+    cluster.volume("v", "16MiB", 3);
+    let write = |blocks: std::ops::Range<u64>| {
+        let export = Export::start(&cluster, "v");
+        let mut client = NbdClient::connect_unix(export.socket(), "v").unwrap();
+        for block in blocks {
+            client.write_stamp(block, block + 1).unwrap();
+        }
+        client.flush().unwrap();
+        (export, client)
     };
-    let mut old = superblock(past);
-    old.generation = superblock(disk).generation;
-    std::fs::copy(past, disk).unwrap();
-    let file = std::fs::File::options().write(true).open(disk).unwrap();
-    for offset in SUPERBLOCK_OFFSETS {
-        file.write_all_at(&old.encode(), offset).unwrap();
+    assert!(write(0..10).0.stop().success());
+    let past = |daemon: u32| cluster.scratch(&format!("past-{daemon}.img"));
+    for daemon in [1, 2] {
+        cluster.ok(&["dev", "pause", &format!("daemon-{daemon}")]);
+        std::fs::copy(disk_of(&cluster, daemon), past(daemon)).unwrap();
+        cluster.ok(&["dev", "resume", &format!("daemon-{daemon}")]);
     }
+    assert!(write(10..50).0.stop().success());
+    // Replica 2 is rebuilt. Then it lacks what replica 1 lacks, as if that had been its source.
+    cluster.ok(&["dev", "kill", "daemon-2"]);
+    assert!(write(50..51).0.stop().success());
+    cluster.ok(&["dev", "start", "daemon-2"]);
+    cluster.wait_redundant("v", Duration::from_secs(60));
+    assert!(write(0..0).0.stop().success());
+    for daemon in [1, 2] {
+        let disk = disk_of(&cluster, daemon);
+        cluster.ok(&["dev", "kill", &format!("daemon-{daemon}")]);
+        lose_silently(&cluster, "v", &disk, &past(daemon));
+        cluster.ok(&["dev", "start", &format!("daemon-{daemon}")]);
+    }
+
+    let found = scrub(&cluster, "v");
+    assert_eq!(count(&found, "restored_blocks"), 2 * 41, "{found}");
+    assert_eq!(count(&found, "unmended_blocks"), 0, "{found}");
+    let (export, mut client) = write(0..0);
+    for block in 0..51 {
+        assert_eq!(client.read_stamp(block).unwrap(), block + 1);
+    }
+    assert!(export.stop().success());
 }
 
 #[test]
@@ -175,7 +212,7 @@ fn a_disk_that_went_back_in_time_is_brought_forward() {
     assert!(export.stop().success());
     // All that was written since is gone from one disk, which has acknowledged it, and says nothing.
     cluster.ok(&["dev", "kill", "daemon-3"]);
-    lose_silently(&disk, &past);
+    lose_silently(&cluster, "past", &disk, &past);
     cluster.ok(&["dev", "start", "daemon-3"]);
     cluster.wait_redundant("past", Duration::from_secs(40));
     let found = scrub(&cluster, "past");

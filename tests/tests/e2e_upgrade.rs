@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use ashlar_platform::level::LEVEL;
 use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, NbdClient, binary, wait_until};
 
 const LIMIT: Duration = Duration::from_secs(90);
@@ -191,7 +192,7 @@ fn every_process_is_replaced_under_io_and_then_nothing_goes_back() {
     let export = Export::start(&cluster, "v");
     let writer = Writer::start(&export, last);
     wait_until("the level to rise", LIMIT, || {
-        (level(&cluster) == 2).then_some(())
+        (level(&cluster) == u64::from(LEVEL)).then_some(())
     });
     let last = writer.stop();
     let mut client = NbdClient::connect_unix(export.socket(), "v").unwrap();
@@ -209,8 +210,10 @@ fn every_process_is_replaced_under_io_and_then_nothing_goes_back() {
         wait_until("the older release to refuse", LIMIT, || {
             let log = cluster.dir().join(format!("logs/{process}.log"));
             let log = std::fs::read_to_string(log).unwrap();
-            log.contains("this cluster is at feature level 2 since release")
-                .then_some(())
+            log.contains(&format!(
+                "this cluster is at feature level {LEVEL} since release"
+            ))
+            .then_some(())
         });
         // It has ended: the newer one can be started again.
         wait_until("the newer release to start", LIMIT, || {

@@ -746,6 +746,12 @@ impl Metadata for Service {
     async fn hand_over(&self, _: Request<pb::HandOverRequest>) -> Answer<pb::Volume> {
         unused()
     }
+    async fn raise_floor(
+        &self,
+        _: Request<pb::RaiseFloorRequest>,
+    ) -> Answer<pb::RaiseFloorResponse> {
+        unused()
+    }
     async fn report_held(
         &self,
         _: Request<pb::ReportHeldRequest>,

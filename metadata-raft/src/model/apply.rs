@@ -120,6 +120,7 @@ impl Operation {
             Self::DetachClient { .. } => 92,
             Self::UpdateSchedule(_) => 82,
             Self::AdmitDisk { .. } => 96,
+            Self::RaiseFloor { .. } => 120,
         }
     }
 
@@ -131,6 +132,7 @@ impl Operation {
                 | Self::RegisterNode(_)
                 | Self::RegisterDisk(_)
                 | Self::AdmitDisk { .. }
+                | Self::RaiseFloor { .. }
                 | Self::RegisterAttacher(_)
                 | Self::ForgetGarbage(_)
                 | Self::ReserveSnapshots(_)
@@ -281,6 +283,12 @@ fn execute(state: &mut State, operation: &Operation) -> Response {
             generation,
             from,
         } => state.admit_disk(disk, *generation, *from),
+        Operation::RaiseFloor {
+            volume,
+            client,
+            epoch,
+            floor,
+        } => state.raise_floor(*volume, *client, *epoch, floor),
     }
 }
 

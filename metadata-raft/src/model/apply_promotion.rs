@@ -94,7 +94,12 @@ impl State {
                 continue;
             }
             let volume = self.require_replicas(volume)?;
-            check_promotable(volume, group, disk)?;
+            // Only the leader's heartbeats tell whether such a replica went back in time (R12).
+            let has_floor = self
+                .floors()
+                .of(volume.id)
+                .is_some_and(|f| f.disks.contains(&disk));
+            check_promotable(volume, group, disk, has_floor)?;
             queue.extend(self.parent_too(volume, group, disk));
             self.clones_too(volume, group, disk, &found, &mut queue)?;
         }
@@ -261,7 +266,12 @@ fn replica(volume: &Volume, group: GroupIndex, disk: DiskId) -> Option<&Replica>
     members.iter().find(|r| r.disk == disk)
 }
 
-fn check_promotable(volume: &Volume, group: GroupIndex, disk: DiskId) -> Result<(), Refusal> {
+fn check_promotable(
+    volume: &Volume,
+    group: GroupIndex,
+    disk: DiskId,
+    has_floor: bool,
+) -> Result<(), Refusal> {
     if group.0 as usize >= volume.groups.len() {
         return Err(Refusal::invalid(format!(
             "group: volume {} has {} groups, counted from 0",
@@ -275,7 +285,7 @@ fn check_promotable(volume: &Volume, group: GroupIndex, disk: DiskId) -> Result<
             volume.name, group.0, volume.name
         ))
     })?;
-    if found.state == ReplicaState::InSync {
+    if found.state == ReplicaState::InSync && !has_floor {
         return Err(Refusal::precondition(format!(
             "the replica of volume {} on disk {disk} is in sync in group {}: there is nothing to promote",
             volume.name, group.0

@@ -9,6 +9,7 @@
 
 use std::sync::Arc;
 
+use ashlar_proto::floor::{self, Floor};
 use ashlar_proto::ids::{
     ClientId, ClusterId, DiskId, Epoch, GroupIndex, Incarnation, NodeId, PoolId, ReplicaState,
     SnapshotId, VolumeId,
@@ -375,6 +376,17 @@ pub enum Operation {
         /// Its node when the leader looked; `None`: it was not known.
         from: Option<NodeId>,
     },
+    /// Records a watermark that replicas have stored durably (R12).
+    RaiseFloor {
+        /// The volume.
+        volume: VolumeId,
+        /// Its primary.
+        client: ClientId,
+        /// Must be the volume's current epoch.
+        epoch: Epoch,
+        /// The new floor.
+        floor: Floor,
+    },
 }
 
 impl Operation {
@@ -458,6 +470,7 @@ impl Operation {
             | Self::CloneNew(..)
             | Self::DetachClient { .. }
             | Self::UpdateSchedule(_) => 2,
+            Self::RaiseFloor { .. } => floor::LEVEL,
         }
     }
 }

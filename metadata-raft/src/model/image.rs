@@ -7,9 +7,11 @@
 //! Invariants: a record is at most [`RECORD_BYTES_MAX`] long, trailing bytes and an unknown version are
 //! refused; derived indexes are rebuilt, and every volume is checked.
 
+use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
+use ashlar_proto::floor::Floor;
 use ashlar_proto::ids::{ClusterId, DiskId, Epoch, PoolId, VolumeId};
 use ashlar_proto::limits::Limits;
 use serde::{Deserialize, Serialize};
@@ -81,6 +83,9 @@ pub(super) enum Record {
     Sharing(VolumeId, Sharing),
     Absent(VolumeId, Attachment),
     Generation(DiskId, u64),
+    Floor(VolumeId, Floor),
+    LinkFloor(VolumeId, Floor),
+    Rebuilt(VolumeId, BTreeSet<DiskId>),
 }
 
 fn config() -> bincode::config::Configuration<
@@ -134,6 +139,8 @@ impl State {
             idle: self.idle.clone(),
             sharing: self.sharing.clone(),
             absent: self.absent.clone(),
+            floors: self.floors.clone(),
+            rebuilt: self.rebuilt.clone(),
             ..Self::default()
         }
     }
@@ -220,6 +227,8 @@ impl State {
         self.generations
             .iter()
             .try_for_each(|(d, g)| put(Record::Generation(*d, *g)))?;
+        self.floors.records().try_for_each(&mut put)?;
+        self.rebuilt.records().try_for_each(&mut put)?;
         let bytes = bincode::serde::encode_to_vec(Record::End(count), config())?;
         out.write_all(&(bytes.len() as u32).to_le_bytes())?;
         out.write_all(&bytes)?;
@@ -315,6 +324,9 @@ impl State {
             Record::Generation(disk, generation) => {
                 self.generations.insert(disk, generation);
             }
+            Record::Floor(volume, floor) => self.floors.restore(volume, floor),
+            Record::LinkFloor(clone, floor) => self.floors.restore_link(clone, floor),
+            Record::Rebuilt(volume, disks) => self.rebuilt.restore(volume, disks),
             Record::End(_) => {}
         }
         Ok(())

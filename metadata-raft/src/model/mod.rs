@@ -26,10 +26,12 @@ mod apply_snapshots;
 mod apply_volume;
 mod cluster;
 mod command;
+mod floors;
 mod image;
 mod image_v1;
 mod image_v2;
 mod invariants;
+mod rebuilt;
 pub mod recovery;
 mod schedule;
 mod scrub;
@@ -64,6 +66,7 @@ pub use command::{
     NewSnapshot, OpenVolume, Operation, PromoteReplica, Refusal, RefusalCode, ReplicaChange,
     RequestKey, ReserveSnapshots, Response,
 };
+pub use floors::Floors;
 pub use image::{IMAGE_VERSION, ImageError};
 pub use invariants::{check_state, check_transition};
 pub(crate) use schedule::no_such_schedule;
@@ -148,6 +151,8 @@ pub struct State {
     sharing: BTreeMap<VolumeId, Sharing>,
     /// Of volumes whose client was set aside: what it was granted (R11).
     absent: BTreeMap<VolumeId, Attachment>,
+    floors: Floors,
+    rebuilt: rebuilt::Rebuilt,
     tickets: Tickets,
     /// What every member, daemon and volume client speaks, and the release that raised it; `None`: the first level.
     level: Option<(u32, String)>,
@@ -433,7 +438,11 @@ impl State {
         if next.layers.revision > 0 && !same_layers {
             self.layers_generation += 1;
         }
+        self.floors.follow(&next, before.is_none());
         if let Some(before) = before {
+            if self.level().0 >= rebuilt::LEVEL {
+                self.rebuilt.follow(&before, &next);
+            }
             self.index(&before, false);
         }
         let next = Arc::new(next);
@@ -457,6 +466,8 @@ impl State {
         self.limits.remove(&volume.id);
         self.migrations.remove(&volume.id);
         self.idle.remove(&volume.id);
+        self.floors.remove(volume.id);
+        self.rebuilt.clear(volume.id);
         self.put_sharing(volume.id, Sharing::default());
         self.put_absent(volume.id, None);
         self.layers_generation += u64::from(volume.layers.revision > 0);

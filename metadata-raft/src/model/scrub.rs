@@ -177,6 +177,9 @@ impl State {
                 counts: end.counts,
                 ..scrub
             };
+            if end.counts.unmended_blocks == 0 && end.counts.skipped_chunks == 0 {
+                self.rebuilt.clear(end.volume);
+            }
             self.put_scrub(end.volume, next)?;
         }
         Ok(Answer::Done)

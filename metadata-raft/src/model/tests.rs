@@ -12,6 +12,7 @@ mod absence;
 mod care;
 mod clones;
 mod disks;
+mod floors;
 mod images;
 mod kept;
 mod labels;

@@ -1,5 +1,6 @@
 //! The state as the messages of `metadata.proto`, for the service and for the simulator.
 
+use ashlar_proto::floor::{self, Floor};
 use ashlar_proto::ids::{DiskId, NodeId, ReplicaState};
 use ashlar_proto::rpc::metadata as pb;
 
@@ -105,6 +106,15 @@ pub fn volume(state: &State, volume: &Volume) -> pb::Volume {
         }),
         idle_since_unix_ms: state.idle_since(volume.id).unwrap_or(0),
         sharing: state.sharing(volume.id).map(sharing),
+        floor: (state.level().0 >= floor::LEVEL).then(|| {
+            state
+                .floors()
+                .of(volume.id)
+                .unwrap_or(&Floor::default())
+                .into()
+        }),
+        link_floor: state.floors().of_link(volume.id).map(Into::into),
+        rebuilt_disk_ids: state.rebuilt.of(volume.id).map(|d| d.to_vec()).collect(),
     }
 }
 

@@ -276,6 +276,7 @@ requests! {
     RotateTicketKey(r: RotateTicketKeyRequest) => About::changes(&r.request_id, Object::Named("key", "tickets"));
     RestoreState(r: RestoreStateRequest) => About::changes(&r.request_id, Object::Named("state", "of the whole cluster"));
     ReportHeld(r: ReportHeldRequest) => About::READS.by(Actor::Holder { volume: &r.volume_id, client: &r.client_id });
+    RaiseFloor(r: RaiseFloorRequest) => About::READS.by(Actor::Holder { volume: &r.volume_id, client: &r.client_id });
     StartScrubs(r: StartScrubsRequest) => About::changes(&r.request_id, Object::Volumes(&r.volume_ids));
     StopScrubs(r: StopScrubsRequest) => About::changes(&r.request_id, Object::Volumes(&r.volume_ids));
     ListScrubs(_r: ListScrubsRequest) => About::READS;

@@ -256,6 +256,7 @@ impl Member {
             sought_clients: self.search.sought(),
         };
         let mut gone = Vec::new();
+        let mut rolled_back = BTreeSet::new();
         let mut cut = false;
         let mut reports = Vec::new();
         {
@@ -304,6 +305,9 @@ impl Member {
                     let mut liveness = self.liveness();
                     let (remains, drop) = (liveness.remains_mut(id), &mut response.drop);
                     garbage(&state, id, status, answers, remains, drop, &mut gone);
+                    liveness.rollbacks.hear(&state, id, status);
+                    let found = liveness.rollbacks.on(&state, id).into_iter();
+                    rolled_back.extend(found.filter(|v| state.running_scrub(*v) == 0));
                     let disk = liveness.layers_mut(id);
                     cut |= disk.hear(&state, status, id, &mut response);
                 }
@@ -322,6 +326,7 @@ impl Member {
         if cut {
             self.takings.attention.notify_one();
         }
+        self.scrub_rolled_back(rolled_back).await;
         if !gone.is_empty() {
             let command = Command {
                 request: RequestKey::generate(),

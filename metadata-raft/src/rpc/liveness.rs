@@ -17,6 +17,7 @@ use super::client_levels::ClientLevels;
 use super::garbage::Remains;
 use super::identity::Owners;
 use super::layers::DiskLayers;
+use super::rollbacks::Rollbacks;
 use super::tickets::TicketReports;
 use crate::model::{AttachMode, Attachment, Disk, State};
 use crate::planner::DiskView;
@@ -86,6 +87,8 @@ pub struct Liveness {
     remains: BTreeMap<DiskId, Remains>,
     /// Heartbeats answered.
     answers: u64,
+    /// Replicas that went back in time.
+    pub rollbacks: Rollbacks,
     /// What daemons know of tickets.
     pub tickets: TicketReports,
     /// What volume clients speak.
@@ -264,6 +267,7 @@ impl Liveness {
         self.rebuilds.remove(&disk);
         self.layers.remove(&disk);
         self.remains.remove(&disk);
+        self.rollbacks.forget(disk);
     }
 
     /// A node was removed.

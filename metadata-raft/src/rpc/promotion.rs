@@ -124,7 +124,7 @@ fn stuck_groups(
             volume.name, volume.name
         )));
     }
-    let behind = here.iter().filter(|(_, r)| r.state != ReplicaState::InSync);
+    let behind = here.iter().filter(|(_, r)| !is_current(volume, r, view));
     let behind: Vec<_> = behind.map(|(g, _)| *g).collect();
     let stuck = behind.iter().copied();
     let stuck: Vec<_> = stuck
@@ -141,10 +141,19 @@ fn index(group: usize) -> GroupIndex {
     GroupIndex(u32::try_from(group).unwrap_or(u32::MAX))
 }
 
+/// Whether a replica is in sync and has not gone back in time.
+fn is_current(volume: &Volume, replica: &Replica, view: &View<'_>) -> bool {
+    let went_back = view
+        .liveness
+        .rollbacks
+        .has(view.state, replica.disk, volume.id);
+    replica.state == ReplicaState::InSync && !went_back
+}
+
 /// A copy in sync on a disk that is up.
 fn good_copy<'a>(volume: &'a Volume, group: usize, view: &View<'_>) -> Option<&'a Replica> {
     let members = volume.groups.get(group)?;
-    let good = |r: &&Replica| r.state == ReplicaState::InSync && view.alive(r.disk);
+    let good = |r: &&Replica| is_current(volume, r, view) && view.alive(r.disk);
     members.iter().find(good)
 }
 
@@ -154,6 +163,13 @@ fn check_lost(state: &State, view: &View<'_>, part: &PromotedPart, disk: DiskId)
         return Err(Refusal::internal("a part without volume"));
     };
     for group in &part.groups {
+        let mut members = volume.groups.get(group.0 as usize).into_iter().flatten();
+        if members.any(|r| r.disk == disk && is_current(volume, r, view)) {
+            return Err(Refusal::precondition(format!(
+                "the replica of volume {} on disk {disk} is in sync in group {}: there is nothing to promote",
+                volume.name, group.0
+            )));
+        }
         if let Some(good) = good_copy(volume, group.0 as usize, view) {
             return Err(Refusal::precondition(format!(
                 "volume {}: {} has a good copy of group {} and is up, as far as the leader heard: nothing has to be lost. Attach the \

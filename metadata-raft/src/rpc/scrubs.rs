@@ -104,6 +104,30 @@ async fn round(member: &Member, interval: Option<Duration>) {
 }
 
 impl Member {
+    /// Has volumes opened that have a replica which went back in time: whoever opens one for the
+    /// scrub excludes that replica, and it is rebuilt. The next heartbeat tries again what is left.
+    pub(super) async fn scrub_rolled_back(&self, volumes: impl IntoIterator<Item = VolumeId>) {
+        let volumes: Vec<_> = volumes
+            .into_iter()
+            .take(crate::model::validate::BATCH_MAX)
+            .collect();
+        if volumes.is_empty() {
+            return;
+        }
+        tracing::warn!(
+            ?volumes,
+            "replicas went back in time; scrubbing their volumes"
+        );
+        let operation = Operation::BeginScrubs {
+            volumes,
+            now_unix_ms: unix_ms(),
+        };
+        let request = RequestKey::generate();
+        if let Err(Fault::Status(status)) = self.propose(Command { request, operation }).await {
+            tracing::debug!(%status, "cannot start scrubs now");
+        }
+    }
+
     pub(super) async fn start_scrubs(
         &self,
         request: pb::StartScrubsRequest,

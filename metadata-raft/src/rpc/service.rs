@@ -151,6 +151,7 @@ routed! {
     pause_schedule: pb::PauseScheduleRequest => pb::Schedule;
     delete_schedule: pb::DeleteScheduleRequest => pb::DeleteScheduleResponse;
     report_held: pb::ReportHeldRequest => pb::ReportHeldResponse;
+    raise_floor: pb::RaiseFloorRequest => pb::RaiseFloorResponse;
     start_scrubs: pb::StartScrubsRequest => pb::StartScrubsResponse;
     stop_scrubs: pb::StopScrubsRequest => pb::StopScrubsResponse;
     list_scrubs: pb::ListScrubsRequest => pb::ListScrubsResponse;

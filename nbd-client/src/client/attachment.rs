@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use ashlar_platform::telemetry::{self, Parent, carry};
 use ashlar_platform::{clock, level, random};
+use ashlar_proto::floor::Floor;
 use ashlar_proto::ids::{
     ClientId, ClusterId, DiskId, Epoch, NodeId, SnapshotId, SnapshotNumber, VolumeId,
 };
@@ -173,6 +174,7 @@ impl Volume {
                 self.change(request).await;
             }
             MetadataRequest::Close { epoch, clean } => self.close(epoch, clean).await,
+            MetadataRequest::RaiseFloor { epoch, floor } => self.raise_floor(epoch, &floor).await,
             MetadataRequest::ReportHeld { epoch, number } => {
                 let request = pb::ReportHeldRequest {
                     volume_id: self.id.to_vec(),
@@ -239,13 +241,42 @@ impl Volume {
             };
             tracing::warn!(volume = self.name, %status, "metadata refuses to close the volume");
             let event = self.look().await;
-            let still = |view: &VolumeView| view.lists(self.client) && view.epoch == epoch;
-            // Then nothing in it would make the session ask again.
-            if !matches!(&event, SessionEvent::ConfigChanged(view) if still(view)) {
+            if !self.is_still_open(&event, epoch) {
                 return self.tell(event).await;
             }
             tokio::time::sleep(REFUSED_PAUSE).await;
         }
+    }
+
+    /// Retries until the floor is recorded, or the epoch is over.
+    async fn raise_floor(&self, epoch: Epoch, floor: &Floor) {
+        let request = pb::RaiseFloorRequest {
+            volume_id: self.id.to_vec(),
+            client_id: self.client.to_vec(),
+            epoch: epoch.0,
+            floor: Some(floor.into()),
+        };
+        loop {
+            let raise = self.members.insist("RaiseFloor", |mut c| {
+                let request = request.clone();
+                async move { c.raise_floor(request).await }
+            });
+            let result = raise.await;
+            let event = self.look().await;
+            match result {
+                Err(status) if self.is_still_open(&event, epoch) => {
+                    tracing::warn!(volume = self.name, %status, "cannot raise the floor; retrying");
+                    tokio::time::sleep(REFUSED_PAUSE).await;
+                }
+                _ => return self.tell(event).await,
+            }
+        }
+    }
+
+    /// Whether the result of `look` shows the volume attached by this client in this epoch. The
+    /// session would not repeat a refused request then.
+    fn is_still_open(&self, event: &SessionEvent, epoch: Epoch) -> bool {
+        matches!(event, SessionEvent::ConfigChanged(view) if view.lists(self.client) && view.epoch == epoch)
     }
 
     /// How far a scrub is. The session says it again, and later ones say more: it is not repeated here.

@@ -13,7 +13,7 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_proto::ids::{DiskId, Epoch, Incarnation, ReplicaState};
+use ashlar_proto::ids::{DiskId, Epoch, Incarnation, ReplicaState, Version};
 use ashlar_proto::volume::VolumeView;
 use ashlar_proto::wire::RequestBody;
 use smallvec::SmallVec;
@@ -228,6 +228,8 @@ impl Session {
 
     /// A peer left a membership: if it is in sync nowhere, nothing known of it holds any longer.
     fn release_peer(&mut self, index: u8) {
+        // A rebuild may take back a write that the peer alone had.
+        self.peers[index as usize].expected.applied = Version::ZERO;
         if self
             .groups
             .iter()
@@ -317,6 +319,9 @@ pub(super) fn empty_view(config: &SessionConfig) -> VolumeView {
         scrub: 0,
         limits: Default::default(),
         sharing: None,
+        floor: None,
+        link_floor: None,
+        rebuilt: Vec::new(),
         revision: 0,
         zone: String::new(),
         disks: Default::default(),

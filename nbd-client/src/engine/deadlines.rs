@@ -19,6 +19,7 @@ impl Session {
             self.exclusion_deadline(),
             self.rebuild_deadline(),
             self.switch_deadline(),
+            self.floor_deadline(),
             self.scrub_deadline(),
         ]
         .into_iter()

@@ -92,9 +92,11 @@ impl Session {
             let gone: PeerSet = group.in_sync.iter().filter(failed).collect();
             let rest = group.in_sync.without(gone);
             let allowed = if self.phase == Phase::Opening {
+                let has_nothing_more = gone.iter().all(|p| self.is_dispensable(p));
                 rest.iter().any(|p| {
                     let peer = &self.peers[p as usize];
-                    peer.fenced && !peer.lost && peer.link == Link::Up && self.is_known_good(p)
+                    let is_enough = has_nothing_more || self.is_known_good(p);
+                    peer.fenced && !peer.lost && peer.link == Link::Up && is_enough
                 })
             } else {
                 rest.iter().any(|p| self.is_whole(p)) && self.now >= group.grace_until

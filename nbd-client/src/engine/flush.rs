@@ -175,7 +175,7 @@ impl Session {
         Flush {
             watermark,
             forget_below: if whole {
-                self.forget_limit(self.confirmed)
+                self.forget_limit(self.forgettable())
             } else {
                 Version::ZERO
             },

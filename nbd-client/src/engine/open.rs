@@ -5,7 +5,7 @@
 //!   (unless the last close was clean) and has the configuration on its disk.
 //! - After an unclean close a full lease passes between the last fence and the first service.
 //! - What an operator promoted (L1) is recorded in metadata before anything is served; only until then damage is accepted.
-//! - A close is clean only when nothing is in flight and a flush covered every write, or when the last one was and nothing was served since.
+//! - A close is clean only when nothing is in flight and a flush and the floor (R12) cover every write, or when the last one was and nothing was served since.
 //! - A daemon that only cares for the volume leaves it although a replica in sync has failed. Nobody wrote since all of them had everything.
 
 use std::time::Duration;
@@ -17,6 +17,7 @@ use ashlar_proto::wire::RequestBody;
 
 use super::api::{MetadataRequest, PlantedBug, ReplicaChange, SessionCommand, StopReason};
 use super::exclude::Change;
+use super::floor::Sealing;
 use super::reader::Role;
 use super::replica::{Link, Purpose};
 use super::session::{Phase, Session};
@@ -40,6 +41,7 @@ impl Session {
         self.first_open = first_open && !view.opened_once;
         self.clean = previous_clean || self.first_open;
         self.window = Window::new(view.epoch);
+        self.sealing = Sealing::new(self.now);
         // The grant cancelled what was pending (S5).
         self.layer = view.snapshot;
         self.adopt(view);
@@ -245,7 +247,8 @@ impl Session {
             return self.close_as(true);
         }
         if self.gives_up() {
-            return self.close_as(self.is_settled());
+            let is_sealed = self.clean || self.floor_goal(true).is_none();
+            return self.close_as(self.is_settled() && is_sealed);
         }
         if self.flush.is_some() {
             return;
@@ -253,6 +256,9 @@ impl Session {
         let careless = self.planted(PlantedBug::CloseWithoutFlush);
         if (self.dirty || !self.retained.is_empty()) && !careless {
             self.start_flush();
+            return;
+        }
+        if self.floor_goal(true).is_some() && !careless {
             return;
         }
         if matches!(self.change, Change::Asked(_))

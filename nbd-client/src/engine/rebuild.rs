@@ -150,10 +150,12 @@ impl Session {
         let inherits = here.clone().filter(|r| r.inherits);
         inherits.clone().next()?;
         let in_sync = |r: &ReplicaView| r.state == ReplicaState::InSync;
+        let floor = self.view.link_floor.as_ref().map(|floor| floor.of(disk));
         Some(FenceLink {
             parent,
             required: inherits.clone().any(in_sync),
             whole: here.clone().all(|r| r.inherits && in_sync(r)),
+            floor: floor.unwrap_or_default(),
         })
     }
 

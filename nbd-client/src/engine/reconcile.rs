@@ -110,8 +110,7 @@ impl Session {
             return;
         }
         self.reconciles += 1;
-        let marks = in_sync.iter().map(|p| self.peers[p as usize].watermark);
-        let watermark = marks.max().unwrap_or_default().max(self.confirmed);
+        let watermark = self.reconcile_from(in_sync);
         let sources = in_sync
             .iter()
             .map(|peer| Source {

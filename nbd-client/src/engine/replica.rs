@@ -490,6 +490,7 @@ impl Session {
                 tracing::error!(volume = %self.config.volume, disk = %peer.disk, watermark = ?reply.watermark,
                     "replica went back in time and is not used; was its disk or node restored from an image?");
             }
+            peer.expected.missed = rolled_back;
             peer.damaged = reply.damaged || rolled_back || !(reply.existed || may_be_new);
             // What a reader reads was flushed everywhere: a store that lost what was not has it still (R10).
             let reads = self.role == Role::Reader;

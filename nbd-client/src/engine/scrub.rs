@@ -19,8 +19,6 @@
 //!   forgotten: an older block cannot come back over a trim. If a restore's answer is lost, that stays so for the session.
 //! - A chunk in which something was put back is not left while a target awaits its promotion: it is looked at again with that one.
 //! - One chunk's listings are in memory at a time.
-//!
-//! Longer than 600 lines: the stages and the answers to them share one state that nothing else may touch.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -165,10 +163,11 @@ impl Scrub {
     }
 
     /// Begins with the group's members as they are now.
-    fn gather(&mut self, members: PeerSet) {
+    fn gather(&mut self, members: PeerSet, rebuilt: impl Fn(u8) -> bool) {
         let source = |peer| Source {
             copy: Copy {
                 peer,
+                rebuilt: rebuilt(peer),
                 ..Copy::default()
             },
             asked: false,
@@ -274,7 +273,8 @@ impl Session {
             return false;
         }
         if run.peers() != group.in_sync {
-            run.gather(group.in_sync);
+            let disk_of = |peer: u8| self.peers[peer as usize].disk;
+            run.gather(group.in_sync, |p| self.view.rebuilt.contains(&disk_of(p)));
             run.begin();
         }
         match run.stage {
@@ -770,7 +770,7 @@ mod tests {
     fn an_answer_to_the_scrub_before_is_none_to_this_one() {
         let verifying = |number| {
             let mut scrub = Scrub::new(number, Time(0));
-            scrub.gather(PeerSet::from_iter([0]));
+            scrub.gather(PeerSet::from_iter([0]), |_| false);
             scrub.enter(Stage::Verifying);
             scrub.sources[0].asked = true;
             scrub

@@ -4,8 +4,9 @@
 //! - Only what is at or below the watermark is compared: everything there was applied by every replica in sync, so a
 //!   difference is a fault of a disk. Above it a difference is a write on its way.
 //! - A block is taken from a replica whose copy was read and matches its checksum, and only its highest version.
-//! - Absent and trimmed are the same to a reader, and replicas forget what is trimmed at different times (R9). Where most
-//!   replicas have nothing and others have data, no version says who is right: that is for an operator.
+//! - Absent and trimmed are the same to a reader, and replicas forget what is trimmed at different times (R9). Where some
+//!   replicas have nothing and others have data, no version says who is right, so they vote. Data wins a tie; if it
+//!   loses, that is for an operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,6 +22,8 @@ pub(super) type At = (SnapshotNumber, u16);
 #[derive(Debug, Default)]
 pub(super) struct Copy {
     pub(super) peer: u8,
+    /// It was rebuilt since the last complete scrub, so it may only repeat its source.
+    pub(super) rebuilt: bool,
     pub(super) entries: Vec<Entry>,
     /// Of those entries that are data, which could not be read or do not match.
     pub(super) bad: BTreeSet<At>,
@@ -71,10 +74,12 @@ const NOTHING: Seen = Seen {
     checksum: 0,
 };
 
-impl Seen {
-    fn is_hole(&self) -> bool {
-        matches!(self.state, BlockState::Absent | BlockState::Tombstone)
-    }
+/// How many of these replicas are independent of each other.
+fn witnesses(peers: PeerSet, copies: &[&Copy]) -> usize {
+    let independent = copies
+        .iter()
+        .filter(|c| peers.contains(c.peer) && !c.rebuilt);
+    independent.count().max(peers.len().min(1))
 }
 
 /// Compares the copies of one chunk.
@@ -147,8 +152,9 @@ fn judge(at: Cursor, seen: &[Seen], copies: &[&Copy], watermark: Version, findin
     }
     let holders = peers(&is_top);
     if top.state == BlockState::Data {
-        let without = seen.iter().filter(|s| s.is_hole()).count();
-        if without > holders.len() {
+        // A replica with an older tombstone has missed the write, and cannot have seen a later trim.
+        let without = peers(&|s| s.state == BlockState::Absent);
+        if witnesses(without, copies) > witnesses(holders, copies) {
             return findings.hopeless.push(at);
         }
     } else if !bad.without(older).is_empty() {
@@ -238,6 +244,7 @@ mod tests {
     fn copies(of: &[&[Entry]]) -> Vec<Copy> {
         let copy = |(peer, entries): (usize, &&[Entry])| Copy {
             peer: peer as u8,
+            rebuilt: false,
             entries: entries.to_vec(),
             bad: BTreeSet::new(),
         };
@@ -292,6 +299,27 @@ mod tests {
         let most = found(&copies(&[&[data(1, 7)], &[], &[]]));
         assert_eq!((most.fixes.len(), most.differing), (0, 1));
         assert_eq!(most.hopeless, vec![at(1)]);
+    }
+
+    #[test]
+    fn a_hole_that_a_rebuild_copied_is_one_witness() {
+        for rebuilt in [&[2][..], &[1, 2], &[0, 1, 2]] {
+            let mut three = copies(&[&[data(1, 7)], &[], &[]]);
+            rebuilt.iter().for_each(|&copy| three[copy].rebuilt = true);
+            let result = found(&three);
+            assert_eq!(result.hopeless, vec![]);
+            assert_eq!(result.fixes[0].behind, peers(&[1, 2]));
+        }
+        // Two replicas that forgot a trim independently outvote old data that a rebuild copied.
+        let mut four = copies(&[&[data(1, 7)], &[data(1, 7)], &[], &[]]);
+        four[1].rebuilt = true;
+        assert_eq!(found(&four).hopeless, vec![at(1)]);
+    }
+
+    #[test]
+    fn older_tombstones_do_not_outvote_data() {
+        let three = copies(&[&[data(1, 7)], &[trimmed(1, 5)], &[trimmed(1, 5)]]);
+        assert_eq!(found(&three).fixes[0].behind, peers(&[1, 2]));
     }
 
     #[test]

@@ -235,6 +235,11 @@ impl Window {
         self.last
     }
 
+    /// Moves on to an epoch without drawing a version, so that the watermark can reach it.
+    pub(super) fn advance(&mut self, epoch: Epoch) {
+        self.last.epoch = self.last.epoch.max(epoch);
+    }
+
     /// The highest version drawn.
     pub(super) fn last(&self) -> Version {
         self.last

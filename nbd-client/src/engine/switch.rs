@@ -5,7 +5,7 @@
 //! | Idle | a pending number above the session's is seen, or said to be about to come | Draining |
 //! | Draining | new writes and trims wait; those admitted are acknowledged | Flushing |
 //! | Flushing | a flush that began after the drain | Flushed |
-//! | Flushed | the number is seen, which as a rule it was before | Holding: the number is taken, *held* is reported |
+//! | Flushed | the number is seen, and the floor covers all writes (R12) | Holding: the number is taken, *held* is reported |
 //! | Holding | the number is settled, or the hold time is over | Idle: the held requests begin |
 //!
 //! Metadata need a sync of their disks to reserve a number, and say so before: the drain and the flush go on at the same time, and writes that are
@@ -65,6 +65,11 @@ impl Switch {
     /// Whether new writes wait.
     pub(super) fn holds(&self) -> bool {
         self.state != State::Idle
+    }
+
+    /// Whether all writes are flushed, and the report waits for the number or the floor.
+    pub(super) fn is_flushed(&self) -> bool {
+        self.state == State::Flushed
     }
 
     /// Whether *held* was reported, and may count.
@@ -165,7 +170,11 @@ impl Session {
                 self.switch.state = State::Flushed;
             }
         }
-        if self.switch.state == State::Flushed && self.switch.ahead.is_none() {
+        let hasty = self.planted(PlantedBug::SwitchWithoutDrain);
+        if self.switch.is_flushed()
+            && self.switch.ahead.is_none()
+            && (self.floor_goal(true).is_none() || hasty)
+        {
             self.switch.state = State::Holding;
             self.layer = self.switch.number;
             self.stats.switches += 1;

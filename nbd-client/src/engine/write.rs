@@ -181,6 +181,9 @@ impl Session {
         body: Body,
         durable: bool,
     ) {
+        if matches!(body, Body::Trim) {
+            self.sealing.count_trim();
+        }
         let group = self.view.group_of(range.chunk).0;
         let slot = WriteSlot {
             owner,
@@ -271,6 +274,10 @@ impl Session {
             && let Some(write) = self.writes.get_mut(slot)
         {
             write.answered.insert(peer);
+            if !matches!(write.body, Body::Trim) {
+                let applied = &mut self.peers[peer as usize].expected.applied;
+                *applied = write.version.max(*applied);
+            }
             self.settle_write(slot);
             // A rebuild may wait for this answer although nobody is acknowledged.
             self.pump |= self

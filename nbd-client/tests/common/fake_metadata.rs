@@ -268,6 +268,7 @@ unserved! {
     list_snapshots(ListSnapshotsRequest) -> ListSnapshotsResponse;
     delete_snapshots(DeleteSnapshotsRequest) -> DeleteSnapshotsResponse;
     report_held(ReportHeldRequest) -> ReportHeldResponse;
+    raise_floor(RaiseFloorRequest) -> RaiseFloorResponse;
     keep_shared(KeepSharedRequest) -> KeepSharedResponse;
     hand_over(HandOverRequest) -> Volume;
     start_scrubs(StartScrubsRequest) -> StartScrubsResponse;

@@ -181,6 +181,7 @@ pub(super) fn request_kind(body: &RequestBody) -> u8 {
         RequestBody::Join(_) => 19,
         RequestBody::Forward(_) => 20,
         RequestBody::Confirm(_) => 21,
+        RequestBody::Seal(_) => 22,
     }
 }
 
@@ -232,6 +233,7 @@ pub(super) fn put_request(body: &RequestBody, out: &mut BytesMut) {
             out.put_u8(u8::from(read.exact_layer));
         }
         RequestBody::Restore(restore) => blocks::put_restore(restore, out),
+        RequestBody::Seal(watermark) => put_version(out, *watermark),
         RequestBody::Flush(flush) => {
             put_version(out, flush.watermark);
             put_version(out, flush.forget_below);
@@ -384,6 +386,7 @@ pub(super) fn parse_request(
         19 => RequestBody::Join(Box::new(sharing::parse_join(&mut f)?)),
         20 => RequestBody::Forward(sharing::parse_forward(&mut f, payload)?),
         21 => RequestBody::Confirm(sharing::parse_confirm(&mut f)?),
+        22 => RequestBody::Seal(f.version()?),
         other => return Err(FrameError::Unknown("request kind", u32::from(other))),
     };
     f.finish()?;

@@ -112,6 +112,8 @@ pub enum RequestBody {
     Forward(Forward),
     /// W3: answers to writes that have arrived. There is no reply.
     Confirm(Vec<RequestId>),
+    /// R12: a watermark to store durably; answered like Flush.
+    Seal(Version),
 }
 
 /// First message of a connection: who speaks, to whom, in which versions.
@@ -164,6 +166,8 @@ pub struct FenceLink {
     pub required: bool,
     /// The replica is in sync wherever it belongs, and so was the parent's.
     pub whole: bool,
+    /// A replica of the parent with a lower watermark went back in time, and counts as missing (R12).
+    pub floor: Version,
 }
 
 /// A write of whole blocks.

@@ -518,6 +518,9 @@ fn store_request(volume: VolumeId, body: RequestBody) -> Result<(StoreRequest, u
             },
             REQUEST_BYTES_MIN,
         ),
+        RequestBody::Seal(watermark) => {
+            (StoreRequest::Seal { volume, watermark }, REQUEST_BYTES_MIN)
+        }
         RequestBody::Collect(collect) => {
             (StoreRequest::Collect { volume, collect }, REQUEST_BYTES_MIN)
         }

@@ -427,9 +427,15 @@ async fn register_node(daemon: &Daemon) -> Result<(), Status> {
 
 fn disk_status(report: &DiskReport) -> DiskStatus {
     let layers = &report.status.layers;
-    let used = |(volume, _): &(VolumeId, Epoch)| {
+    let progress = |(volume, _): &(VolumeId, Epoch)| {
         let found = layers.binary_search_by_key(volume, |l| l.volume);
-        found.map_or(0, |at| layers[at].pages * PAGE_SIZE as u64)
+        found.ok().map(|at| &layers[at])
+    };
+    let used = |replica| progress(replica).map_or(0, |p| p.pages * PAGE_SIZE as u64);
+    let watermark = |replica| {
+        progress(replica)
+            .map(|p| p.watermark.into())
+            .unwrap_or_default()
     };
     DiskStatus {
         disk_id: report.disk.to_vec(),
@@ -445,6 +451,7 @@ fn disk_status(report: &DiskReport) -> DiskStatus {
             .map(|(volume, _)| volume.to_vec())
             .collect(),
         volume_bytes: report.status.volumes.iter().map(used).collect(),
+        volume_watermarks: report.status.volumes.iter().map(watermark).collect(),
         layers: report
             .status
             .layers

@@ -242,6 +242,13 @@ pub enum StoreRequest {
         /// See [`wire::Flush::forget_below`].
         forget_below: Version,
     },
+    /// R12: the replica's watermark is durably at least this when the request is answered.
+    Seal {
+        /// The volume.
+        volume: VolumeId,
+        /// See [`wire::Flush::watermark`].
+        watermark: Version,
+    },
     /// R2.
     Collect {
         /// The volume.
@@ -425,6 +432,8 @@ pub struct LayerProgress {
     pub inherited_left: u64,
     /// Pages in use.
     pub pages: u64,
+    /// Its watermark, which the metadata leader compares with the floor (R12).
+    pub watermark: Version,
 }
 
 impl LayerProgress {

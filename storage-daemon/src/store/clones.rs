@@ -115,7 +115,8 @@ impl Store {
         let Some(wanted) = wanted else {
             return Ok(());
         };
-        let Some(parent) = self.index.replica(wanted.parent.volume) else {
+        let parent = self.index.replica(wanted.parent.volume);
+        let Some(parent) = parent.filter(|p| p.watermark >= wanted.floor) else {
             return if wanted.required {
                 Err(StoreError::NoParent)
             } else {

@@ -167,6 +167,7 @@ impl Store {
             inherits: r.base.is_some(),
             inherited_left: self.inherited_left(r),
             pages: r.pages,
+            watermark: r.watermark,
         });
         let mut all: Vec<_> = replicas.collect();
         all.sort_by_key(|p| p.volume);

@@ -67,6 +67,7 @@ mod sync;
 #[cfg(test)]
 mod tests;
 mod tombstones;
+mod watermarks;
 mod writeback;
 mod writes;
 
@@ -379,6 +380,7 @@ impl Store {
             StoreRequest::Write { .. }
             | StoreRequest::Trim { .. }
             | StoreRequest::Repair { .. }
+            | StoreRequest::Seal { .. }
             | StoreRequest::PullApply { .. } => self.execute_update(p, out),
             StoreRequest::Read { .. } => self.execute_read(p, out),
             StoreRequest::Collect { .. }

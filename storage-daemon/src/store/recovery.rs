@@ -538,7 +538,9 @@ impl Store {
         r.damage |= self.tie_links() | self.went_back();
         let rebooted = self.superblock.boot_id != self.boot_id && !self.superblock.clean;
         if rebooted || r.damage || r.lost {
-            self.superblock.incarnation.0 += 1;
+            // The step depends on the boot: a node that is restored from an image and boots again
+            // must not arrive at an incarnation that it had after the image was taken (R12).
+            self.superblock.incarnation.0 += 1 + u64::from(crc32c::crc32c(&self.boot_id) >> 8);
             r.changed = true;
         }
         if r.damage {

@@ -399,6 +399,7 @@ fn flattening_reads_again_what_it_could_not_read_for_a_moment() {
             parent,
             required: true,
             whole: true,
+            floor: Default::default(),
         }),
     };
     rig.call(clone).unwrap();

@@ -28,7 +28,7 @@ use super::api::StoreCommand;
 use super::index::{BlockKey, NO_PAGE, PageKey, PageRef, Place};
 use super::log::{BatchInfo, RECORD_BYTES_MAX};
 use super::plans::{Adoption, BlockPlan, Plans};
-use super::replica::{Home, Layer, Replica};
+use super::replica::{Home, Layer};
 use super::slices::Slice;
 use super::sync::SyncAction;
 use super::tombstones::Extent;
@@ -42,8 +42,6 @@ const BURST_PAGES_MAX: usize = 4096;
 const BURST_BLOCKS_MAX: usize = 16 * 1024;
 /// Most bytes of the records that log the tombstones of one layer of a chunk again: one for each block.
 const LAYER_BYTES_MAX: usize = BLOCKS_PER_CHUNK as usize * ENTRY_BYTES;
-/// Bytes of the record of a watermark.
-const WATERMARK_BYTES: usize = ENTRY_BYTES + 32;
 
 /// Pages that a range lies in.
 fn pages_touched(range: BlockRange) -> usize {
@@ -542,45 +540,9 @@ impl Store {
 
     /// Closes the open batch if its header cannot take so many bytes more: what is logged again with others stays with
     /// them from then on, so that without a bound all of it would gather in one batch, whose header nobody can read.
-    fn make_room_for(&mut self, record_bytes: usize, out: &mut Vec<StoreCommand>) {
+    pub(super) fn make_room_for(&mut self, record_bytes: usize, out: &mut Vec<StoreCommand>) {
         if self.log.open.record_bytes + record_bytes > RECORD_BYTES_MAX {
             self.write_batch(out);
-        }
-    }
-
-    /// Logs watermarks that changed, or whose record is at or below `freed`.
-    pub(super) fn append_watermarks(&mut self, freed: u64, out: &mut Vec<StoreCommand>) {
-        let due = |r: &Replica| {
-            let lost = r.watermark_batch != 0 && r.watermark_batch <= freed;
-            // The highest version must survive when its blocks are trimmed and forgotten.
-            let first = r.watermark_batch == 0 && freed != 0 && !r.highest.is_zero();
-            r.watermark_dirty || lost || first
-        };
-        for slot in 0..self.index.replicas.len() as u32 {
-            if !self.index.by_slot(slot).is_some_and(due) {
-                continue;
-            }
-            self.make_room_for(WATERMARK_BYTES, out);
-            let batch = self.log.next_sequence;
-            let Some(r) = self.index.by_slot_mut(slot) else {
-                continue;
-            };
-            r.watermark_dirty = false;
-            r.watermark_batch = batch;
-            self.log.push(Record {
-                replica: r.header.replica,
-                range: BlockRange {
-                    chunk: ChunkIndex(0),
-                    first: 0,
-                    count: 1,
-                },
-                layer: SnapshotNumber(0),
-                version: r.watermark,
-                kind: RecordKind::Watermark {
-                    forget_below: r.forget_below,
-                    highest: r.highest,
-                },
-            });
         }
     }
 }

@@ -187,6 +187,7 @@ impl Store {
                 trim,
                 client,
             } => self.trim(tag, *volume, trim, *client, out),
+            StoreRequest::Seal { volume, watermark } => self.seal(tag, *volume, *watermark),
             StoreRequest::PullApply { .. } => self.pull(tag, &p.request, staged, out),
             _ => Stop::Refuse(StoreError::Invalid("not an update")),
         };

@@ -108,6 +108,7 @@ impl World {
             },
             required: true,
             whole: true,
+            floor: Default::default(),
         });
         let fence = StoreRequest::PutFence {
             volume: id(volume),

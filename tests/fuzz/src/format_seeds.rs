@@ -78,6 +78,7 @@ fn bodies() -> Vec<wire::RequestBody> {
         },
         required: true,
         whole: false,
+        floor: Default::default(),
     };
     let fence = |link| wire::Fence {
         create: true,
@@ -167,6 +168,7 @@ fn bodies() -> Vec<wire::RequestBody> {
         R::Forward(forward(wire::Action::Write, Bytes::from_static(b"abc"))),
         R::Forward(forward(wire::Action::Read, Bytes::new())),
         R::Confirm(vec![RequestId(5), RequestId(6)]),
+        R::Seal(Version::new(4, 9)),
     ]
 }
 

@@ -340,6 +340,7 @@ fn layered() -> Vec<u8> {
             parent,
             required: true,
             whole: true,
+            floor: Default::default(),
         }),
     );
     opened.write(clone, (0, 1, 2), 9, 2);

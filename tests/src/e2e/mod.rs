@@ -11,9 +11,11 @@ mod export;
 pub mod exposition;
 mod kubernetes;
 mod kubernetes_cluster;
+mod lost_writes;
 mod nbd;
 pub mod postgres;
 mod s3;
+mod s3_proxy;
 mod tls;
 mod tools;
 pub mod uml;
@@ -23,8 +25,10 @@ pub use cluster::{Cluster, ClusterSpec};
 pub use export::Export;
 pub use kubernetes::Kubernetes;
 pub use kubernetes_cluster::KubernetesCluster;
+pub use lost_writes::lose_writes;
 pub use nbd::{BlockNumber, NbdClient};
 pub use s3::S3Server;
+pub use s3_proxy::faulty_s3;
 pub use tls::{Authority, RestartedDaemon, wait_data_tls};
 pub use tools::{
     Helper, binary, catch, go_tool, have, place, run, run_ok, skipped, times, wait_until,

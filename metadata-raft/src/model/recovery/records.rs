@@ -56,6 +56,9 @@ pub(super) fn checked(mut state: State) -> Result<State, ImageError> {
     state.sharing.clear();
     state.absent.clear();
     state.generations.clear();
+    // Replicas may have been dropped and created again since the backup.
+    state.floors = Default::default();
+    state.rebuilt = Default::default();
     let mut image = Vec::new();
     state.write_image(&mut image)?;
     State::read_image(&mut image.as_slice())
@@ -214,7 +217,10 @@ impl RestoreStep {
                 | Record::Idle(..)
                 | Record::Sharing(..)
                 | Record::Absent(..)
-                | Record::Generation(..) => true,
+                | Record::Generation(..)
+                | Record::Floor(..)
+                | Record::LinkFloor(..)
+                | Record::Rebuilt(..) => true,
                 Record::Volume(volume) => volume.is_restoring(),
                 Record::Schedule(schedule) => schedule.is_waiting(),
                 // All of them are named, as in `Operation::level`.
@@ -341,7 +347,13 @@ impl State {
                     return Ok(());
                 }
             }
-            Record::Cluster(_) | Record::Answer(_) | Record::End(_) | Record::Level(..) => {
+            Record::Cluster(_)
+            | Record::Answer(_)
+            | Record::End(_)
+            | Record::Level(..)
+            | Record::Floor(..)
+            | Record::LinkFloor(..)
+            | Record::Rebuilt(..) => {
                 return Ok(());
             }
             _ => {}

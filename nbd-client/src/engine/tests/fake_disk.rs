@@ -366,6 +366,7 @@ impl FakeDisk {
             | RequestBody::Present(_)
             | RequestBody::Join(_)
             | RequestBody::Forward(_)
+            | RequestBody::Seal(_)
             | RequestBody::Confirm(_) => Err(Status::Invalid),
         }
     }

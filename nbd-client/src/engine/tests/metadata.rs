@@ -77,6 +77,7 @@ impl World {
                 }
             }
             MetadataRequest::ReportHeld { .. } => return,
+            MetadataRequest::RaiseFloor { .. } => unreachable!("this world records no floors"),
             MetadataRequest::Share { .. }
             | MetadataRequest::PutOut { .. }
             | MetadataRequest::Follows { .. } => {

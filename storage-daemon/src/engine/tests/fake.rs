@@ -342,7 +342,9 @@ impl FakeStore {
                 )))
             }
             StoreRequest::Read { volume, read } => Ok(StoreReply::Read(self.read(volume, &read))),
-            StoreRequest::Flush { .. } | StoreRequest::Shutdown => Ok(StoreReply::Done),
+            StoreRequest::Flush { .. } | StoreRequest::Seal { .. } | StoreRequest::Shutdown => {
+                Ok(StoreReply::Done)
+            }
             StoreRequest::Collect { .. } => Ok(StoreReply::Entries(Entries {
                 entries: vec![],
                 next: None,
@@ -438,6 +440,7 @@ impl FakeStore {
                         inherits: false,
                         inherited_left: 0,
                         pages: r.pages,
+                        watermark: r.watermark,
                     })
                     .collect(),
             )),
@@ -452,6 +455,7 @@ fn kind(request: &StoreRequest) -> &'static str {
         StoreRequest::Trim { .. } => "trim",
         StoreRequest::Read { .. } => "read",
         StoreRequest::Flush { .. } => "flush",
+        StoreRequest::Seal { .. } => "seal",
         StoreRequest::Collect { .. } => "collect",
         StoreRequest::Digest { .. } => "digest",
         StoreRequest::ChunkDigests { .. } => "chunk digests",

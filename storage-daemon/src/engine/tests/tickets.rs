@@ -303,6 +303,7 @@ fn nobody_makes_anothers_volume_its_parent() {
                 parent: parent(n),
                 required: false,
                 whole: false,
+                floor: Default::default(),
             }),
         })
     };
