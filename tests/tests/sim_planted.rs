@@ -52,6 +52,8 @@ const CAUGHT: &[(PlantedBug, World, u64)] = &[
     (RebuildKeepsEpoch, World::Plain, 0),
     (UnpublishedAtOnce, World::Unpublished, 0),
     (RemainsForgotten, World::Plain, 0),
+    (TrustRolledBack, World::Rollback, 0),
+    (ReconcileFromHighest, World::Rollback, 0),
 ];
 
 /// Random schedules provoke them too seldom, or other replicas make up for them: tests of the engines catch them, in these files.

@@ -147,6 +147,12 @@ fn a_client_that_was_away_finds_all_that_it_wrote() {
 }
 
 #[test]
+fn a_replica_that_went_back_in_time_serves_no_old_data() {
+    let summary = all_of(World::Rollback, FIXED / 10);
+    assert!(summary.rollbacks > summary.seeds / 2, "{summary:?}");
+}
+
+#[test]
 fn what_failed_once_does_not_fail_again() {
     for (world, seed) in FAILED_ONCE {
         let options = Options {

@@ -31,7 +31,7 @@ struct Args {
     /// Run seeds for so long, half of them in the worlds that no seed chooses, and go on after failures.
     #[arg(long, conflicts_with = "count", value_parser = hours)]
     hours: Option<Duration>,
-    /// What runs are about: plain, readers, snapshots, clones, operators, shared, estranged, unpublished, blackout, moved, onlyread, absent or islands; the seed chooses otherwise, and none of the last eight.
+    /// What runs are about: plain, readers, snapshots, clones, operators, shared, estranged, unpublished, blackout, moved, onlyread, absent, islands or rollback; the seed chooses otherwise, and none of the last nine.
     #[arg(long, value_parser = world)]
     world: Option<World>,
     /// Threads [default: one for each processor]

@@ -78,6 +78,7 @@ impl Pending {
             | MetadataRequest::Join
             | MetadataRequest::ChangeReplicas { .. }
             | MetadataRequest::Close { .. }
+            | MetadataRequest::RaiseFloor { .. }
             | MetadataRequest::ReportHeld { .. }
             | MetadataRequest::ReportScrub { .. } => true,
         }
@@ -216,7 +217,12 @@ impl Client {
 
     /// The defaults of a client of the simulated volume.
     pub fn config(host: u32) -> SessionConfig {
-        SessionConfig::new(VOLUME, client_id(host))
+        let mut config = SessionConfig::new(VOLUME, client_id(host));
+        // A run is shorter than the default interval, so half of the clients get a short one.
+        if host.is_multiple_of(2) {
+            config.floor_interval = std::time::Duration::from_millis(700);
+        }
+        config
     }
 
     /// Whether a user is in front of it.

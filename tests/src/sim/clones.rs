@@ -416,6 +416,7 @@ pub(super) fn check(cluster: &mut Cluster) -> Result<(), String> {
             },
             required: true,
             whole: true,
+            floor: Default::default(),
         }),
     };
     cluster.audits += 1;

@@ -237,6 +237,8 @@ pub struct Cluster {
     pub(super) refused: u64,
     /// Some node lost power, or its disk.
     pub(super) has_lost: bool,
+    /// Times that a disk went back to an image.
+    pub(super) rollbacks: u64,
     rounds: u64,
     /// Kept, since one is needed at every step.
     engine_commands: Vec<EngineCommand>,
@@ -299,6 +301,7 @@ impl Cluster {
             may_be_full: false,
             refused: 0,
             has_lost: false,
+            rollbacks: 0,
             rounds: 0,
             engine_commands: Vec::new(),
             session_commands: Vec::new(),

@@ -165,6 +165,12 @@ impl Cluster {
             Fault::Migrate { .. } => {}
             Fault::Revert { place } => self.want_revert(place),
             Fault::MakeRoom { node } => self.make_room(node),
+            Fault::TakeImage {
+                node,
+                restore_after,
+                reboot,
+            } => self.take_image(node, restore_after, reboot),
+            Fault::RestoreImage { node, reboot } => self.restore_image(node, reboot),
             Fault::MetadataDown { duration } => {
                 self.metadata_down += 1;
                 self.timer(duration, Timer::MetadataUp);
@@ -325,7 +331,7 @@ impl Cluster {
         );
     }
 
-    fn power_loss(&mut self, number: u32, down: u64) {
+    pub(super) fn power_loss(&mut self, number: u32, down: u64) {
         let Some(node) = self.nodes.get_mut(&number) else {
             return;
         };
@@ -464,7 +470,7 @@ impl Cluster {
     }
 
     /// With a daemon its session goes that cares for the volume.
-    fn carers_die(&mut self, node: u32, power: bool) {
+    pub(super) fn carers_die(&mut self, node: u32, power: bool) {
         let carers = self.clients.values().filter(|c| c.care == Some(node));
         let hosts: Vec<u32> = carers.map(|c| c.host).collect();
         for host in hosts {

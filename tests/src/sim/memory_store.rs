@@ -220,6 +220,7 @@ fn is_durable(request: &StoreRequest) -> bool {
         StoreRequest::Write { write, .. } => write.durable,
         StoreRequest::Trim { trim, .. } => trim.durable,
         StoreRequest::Flush { .. }
+        | StoreRequest::Seal { .. }
         | StoreRequest::PutFence { .. }
         | StoreRequest::PutDescriptor { .. }
         | StoreRequest::PutLayers { .. }

@@ -13,7 +13,8 @@ use std::sync::Arc;
 use ashlar_platform::clock::Time;
 use ashlar_platform::level::{LEVEL, RELEASE};
 use ashlar_proto::ids::{
-    ClientId, ClusterId, DiskId, Epoch, Incarnation, NodeId, PoolId, ReplicaState, VolumeId,
+    ClientId, ClusterId, DiskId, Epoch, Incarnation, NodeId, PoolId, ReplicaState, Version,
+    VolumeId,
 };
 use ashlar_proto::volume::VolumeView;
 use metadata_raft::model::{
@@ -256,6 +257,12 @@ impl Metadata {
         }
     }
 
+    /// The floor that applies to the volume's replica on a disk (R12).
+    pub fn floor_of(&self, disk: DiskId) -> Version {
+        let floor = self.state.floors().of(self.volume);
+        floor.map_or(Version::ZERO, |floor| floor.of(disk))
+    }
+
     /// The volume that the volume was cloned from.
     pub fn origin(&self) -> Option<&Volume> {
         self.state.volume(super::clones::ORIGIN).map(|v| &**v)
@@ -372,6 +379,17 @@ impl Metadata {
                     epoch: *epoch,
                     changes: changes.collect(),
                 })
+            }
+            MetadataRequest::RaiseFloor { epoch, floor } => {
+                let operation = Operation::RaiseFloor {
+                    volume: self.volume,
+                    client: ask.client,
+                    epoch: *epoch,
+                    floor: floor.clone(),
+                };
+                // The client looks the volume up whether or not the floor was recorded.
+                drop(self.answer_once(ask, operation));
+                return SessionEvent::ConfigChanged(Box::new(self.view(now)));
             }
             MetadataRequest::Close { epoch, clean } => Operation::CloseVolume {
                 volume: self.volume,

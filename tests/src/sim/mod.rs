@@ -29,6 +29,7 @@ mod panics;
 mod reading;
 mod redundancy;
 mod reverts;
+mod rollbacks;
 pub mod run;
 pub mod schedule;
 mod scrubs;

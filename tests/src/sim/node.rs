@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use ashlar_platform::clock::Time;
 use ashlar_platform::sim::{
-    ConnectionId as NetId, NetworkEvent, PowerCut, Rng, SimClock, SimDisk, SimDiskConfig,
+    ConnectionId as NetId, DiskFaults, NetworkEvent, PowerCut, Rng, SimClock, SimDisk,
+    SimDiskConfig,
 };
-use ashlar_proto::ids::{DiskId, Incarnation};
-use ashlar_proto::wire::Request;
+use ashlar_proto::ids::{DiskId, Incarnation, Version};
+use ashlar_proto::wire::{Request, RequestBody};
 use bytes::Bytes;
 use storage_daemon::engine::{
     ChunkStore, ConnectionId, DiskEngine, EngineCommand, EngineEvent, PeerId,
@@ -83,6 +84,14 @@ impl<S: ChunkStore> Engine for DiskEngine<S> {
     }
 }
 
+/// A node's disk as a hypervisor or a SAN saved it.
+pub struct DiskImage {
+    disk: SimDisk,
+    media: Media,
+    /// No replica in the image has a higher watermark.
+    pub watermark: Version,
+}
+
 /// A node.
 pub struct Node {
     /// 1, 2, ..
@@ -125,6 +134,10 @@ pub struct Node {
     pub stopped: bool,
     /// What arrived while frozen.
     pub inbox: VecDeque<NetworkEvent<Frame>>,
+    /// The image that its disk will be restored to.
+    pub image: Option<DiskImage>,
+    /// The highest watermark that it was ever sent.
+    watermark: Version,
     backend: Backend,
     media: Rc<RefCell<Media>>,
     boots: u64,
@@ -162,6 +175,8 @@ impl Node {
             volumes: 0,
             stopped: false,
             inbox: VecDeque::new(),
+            image: None,
+            watermark: Version::ZERO,
             backend,
             media,
             boots: 1,
@@ -198,6 +213,11 @@ impl Node {
         self.touched = true;
         if let EngineEvent::Request { conn, request } = &event {
             self.fences.ask(*conn, request);
+            self.watermark = self.watermark.max(match &request.body {
+                RequestBody::Flush(flush) => flush.watermark,
+                RequestBody::Seal(watermark) => *watermark,
+                _ => Version::ZERO,
+            });
         }
         engine.step(self.clock.local(now), event, out);
         self.deadline.set(None);
@@ -240,6 +260,26 @@ impl Node {
         self.fences.dropped();
         let bytes = self.disk.size_bytes();
         (self.disk, self.media) = fresh_disk(self.number, self.backend, bytes, &mut self.rng);
+    }
+
+    /// Saves the disk, with what the kernel has cached for it.
+    pub fn take_image(&mut self) {
+        self.image = Some(DiskImage {
+            disk: self.disk.clone(),
+            media: self.media.borrow().clone(),
+            watermark: self.watermark,
+        });
+    }
+
+    /// Ends the process and puts the saved disk in place. The node forgets its fences, too.
+    pub fn restore_image(&mut self) {
+        if let Some(image) = self.image.take() {
+            self.disk = image.disk;
+            self.disk.set_faults(DiskFaults::NONE);
+            self.media = Rc::new(RefCell::new(image.media));
+            self.fences.dropped();
+            self.kill();
+        }
     }
 
     /// The incarnation that the open store has.
@@ -356,7 +396,7 @@ fn format(disk: &mut SimDisk, identity: &StoreIdentity, rng: &mut Rng) {
 #[cfg(test)]
 #[expect(clippy::unwrap_used, reason = "tests")]
 pub(super) mod tests {
-    use ashlar_platform::sim::{DiskFaults, NetworkConfig};
+    use ashlar_platform::sim::NetworkConfig;
 
     use super::super::cluster::{Cluster, Setup, Trace};
     use super::super::metadata::Shape;

@@ -15,7 +15,9 @@ use super::node::{self, Backend, Node};
 use super::panics::caught;
 use super::schedule::{self, Fault, MS, Schedule};
 use super::workload::{Request as UserRequest, Workload};
-use super::{clones, full, growth, islands, oracle, reading, scrubs, sharing, snapshots, space};
+use super::{
+    clones, full, growth, islands, oracle, reading, rollbacks, scrubs, sharing, snapshots, space,
+};
 
 /// Once faults stop, everything must be well within this time. The longest chain is: a lease of 2 s, an
 /// opener's patience, several exclusions and rebuilds that interrupt each other.
@@ -69,11 +71,13 @@ pub enum World {
     Absent,
     /// In the end nobody writes to it, a node is lost, and another one reaches metadata only. Likewise.
     Islands,
+    /// One node, or its disk, goes back to an earlier image, with snapshots and readers. Likewise.
+    Rollback,
 }
 
 impl World {
     /// All of them.
-    pub const ALL: [World; 13] = [
+    pub const ALL: [World; 14] = [
         World::Plain,
         World::Readers,
         World::Snapshots,
@@ -87,10 +91,11 @@ impl World {
         World::OnlyRead,
         World::Absent,
         World::Islands,
+        World::Rollback,
     ];
 
     /// Those that no seed has unless they are asked for.
-    pub const ASKED_FOR: [World; 8] = [
+    pub const ASKED_FOR: [World; 9] = [
         World::Shared,
         World::Estranged,
         World::Unpublished,
@@ -99,6 +104,7 @@ impl World {
         World::OnlyRead,
         World::Absent,
         World::Islands,
+        World::Rollback,
     ];
 
     /// The one that a seed has unless another one is asked for.
@@ -113,7 +119,10 @@ impl World {
     }
 
     fn has_snapshots(self) -> bool {
-        matches!(self, World::Snapshots | World::Clones | World::Moved)
+        matches!(
+            self,
+            World::Snapshots | World::Clones | World::Moved | World::Rollback
+        )
     }
 
     fn has_operators(self) -> bool {
@@ -203,6 +212,8 @@ pub struct Report {
     pub resizes: u64,
     /// Times that it was brought back to a snapshot.
     pub reverts: u64,
+    /// Times that a disk went back to an image.
+    pub rollbacks: u64,
     /// Client requests that failed for want of space.
     pub refused: u64,
     /// Which store the nodes ran.
@@ -251,11 +262,11 @@ pub fn run(seed: u64, options: &Options) -> Report {
     let published = world == World::Unpublished;
     let shared = estranged || published || world == World::Shared;
     let is_whole = world.has_spares() && !world.has_operators();
-    let spared = shared || is_whole || world == World::Blackout;
+    let spared = shared || is_whole || matches!(world, World::Blackout | World::Rollback);
     let damage = options.damage && !spared && backend != Backend::Memory && shape.replicas == 3;
     let operators = world.has_operators();
     let mut schedule = schedule::generate(&mut rng, shape.nodes, damage, operators);
-    if world == World::Readers {
+    if matches!(world, World::Readers | World::Rollback) {
         schedule::add_readers(&mut rng, &mut schedule);
     }
     if operators {
@@ -275,7 +286,8 @@ pub fn run(seed: u64, options: &Options) -> Report {
         schedule::add_room(&mut other, shape.nodes, &mut schedule);
     }
     // The reference store does not list what differs.
-    let reverts = options.reverts && world.has_snapshots() && !operators;
+    let reverts =
+        options.reverts && world.has_snapshots() && !operators && world != World::Rollback;
     if reverts && backend == Backend::Disk && !is_full {
         schedule::add_reverts(&mut Rng::new(!seed), &mut schedule);
     }
@@ -290,6 +302,9 @@ pub fn run(seed: u64, options: &Options) -> Report {
     }
     if world == World::Absent {
         schedule::add_absences(&mut Rng::new(!seed), shape.nodes, &mut schedule);
+    }
+    if world == World::Rollback {
+        rollbacks::plan(&mut Rng::new(!seed), shape.nodes, &mut schedule);
     }
     let grows = if world.has_snapshots() {
         growth::sizes(&mut rng, shape.size_bytes)
@@ -365,6 +380,7 @@ pub fn run(seed: u64, options: &Options) -> Report {
         snapshots: cluster.metadata.snapshots.taken,
         resizes: cluster.resizes,
         reverts: cluster.history.reverts.len() as u64,
+        rollbacks: cluster.rollbacks,
         refused: cluster.refused,
         backend,
         schedule,
@@ -374,6 +390,8 @@ pub fn run(seed: u64, options: &Options) -> Report {
 
 fn shape(rng: &mut Rng, world: World) -> Shape {
     let (replicas, min_replicas) = match rng.below(20) {
+        // The replica that went back in time must not become the only one before it is found out.
+        _ if world == World::Rollback => (3, 2),
         0 => (1, 1),
         1..=3 => (2, 1),
         4 => (3, 1),

@@ -81,6 +81,14 @@ pub enum Fault {
     Revert { place: usize },
     /// The other volume that takes up a disk is deleted (`full`).
     MakeRoom { node: u32 },
+    /// A node's disk is saved, and restored later (`rollbacks`).
+    TakeImage {
+        node: u32,
+        restore_after: u64,
+        reboot: bool,
+    },
+    /// A node's disk goes back to its image. With `reboot` the whole node does.
+    RestoreImage { node: u32, reboot: bool },
     /// The metadata cluster has no majority.
     MetadataDown { duration: u64 },
     /// One in `one_in` messages to and from metadata is lost.

@@ -27,6 +27,8 @@ pub struct Summary {
     pub resizes: u64,
     /// Times that volumes were brought back to a snapshot.
     pub reverts: u64,
+    /// Times that a disk went back to an image.
+    pub rollbacks: u64,
     /// Client requests that failed for want of space.
     pub refused: u64,
 }
@@ -41,6 +43,7 @@ impl Summary {
         self.snapshots += report.snapshots;
         self.resizes += report.resizes;
         self.reverts += report.reverts;
+        self.rollbacks += report.rollbacks;
         self.refused += report.refused;
     }
 }

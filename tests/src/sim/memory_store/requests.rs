@@ -65,6 +65,7 @@ impl Media {
                     inherits: false,
                     inherited_left: 0,
                     pages: r.info.pages,
+                    watermark: r.info.watermark,
                 });
                 Ok(StoreReply::LayerProgress(progress.collect()))
             }
@@ -185,6 +186,11 @@ impl Media {
                 let replica = self.replica(volume)?;
                 replica.info.watermark = replica.info.watermark.max(watermark);
                 replica.forget(forget_below);
+                Ok(StoreReply::Done)
+            }
+            StoreRequest::Seal { volume, watermark } => {
+                let replica = self.replica(volume)?;
+                replica.info.watermark = replica.info.watermark.max(watermark);
                 Ok(StoreReply::Done)
             }
             StoreRequest::PullApply {
