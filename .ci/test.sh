@@ -175,7 +175,7 @@ is_ready() {
     case $1 in
     chart) is_there go-tools && is_there schemas ;;
     images) is_there images-base ;;
-    e2e_*) is_there go-tools || ! grep -rhsE 'go_tool\(|S3Server::' "tests/tests/$1.rs" "tests/tests/$1" | grep -qv "$optional" ;;
+    e2e_*) is_there go-tools || ! grep -rhsE 'go_tool\(|S3Server::|Kubernetes::' "tests/tests/$1.rs" "tests/tests/$1" | grep -qv "$optional" ;;
     esac
 }
 # Tests do without Vault where no long run has built it.
@@ -304,7 +304,7 @@ side_by_side() {
 
 # The longest first, so that all end at about the same time.
 long="e2e_share e2e_csi_node e2e_chaos e2e_encryption e2e_node images chart e2e_postgres e2e_clients e2e_group_snapshots"
-long="$long e2e_share_controller e2e_backup e2e_snapshot_reads e2e_crashes e2e_promotion e2e_service e2e_backup_postgres e2e_sharing e2e_csi_sanity"
+long="$long e2e_share_controller e2e_pod_failover e2e_backup e2e_snapshot_reads e2e_crashes e2e_promotion e2e_service e2e_backup_postgres e2e_sharing e2e_csi_sanity"
 others=
 for name in $(sed -n 's/^mod \(.*\);$/\1/p' tests/tests/e2e.rs); do
     case " $long e2e_schedule e2e_kubernetes " in *" $name "*) ;; *) others="$others $name" ;; esac
