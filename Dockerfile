@@ -40,7 +40,7 @@ CMD ["/usr/local/bin/ashlar", "help"]
 
 FROM ${BASE} AS ashlar-node
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends e2fsprogs xfsprogs cryptsetup-bin util-linux mount kmod fuse3 libnbd-bin \
+    && apt-get install -y --no-install-recommends e2fsprogs xfsprogs cryptsetup-bin dmsetup util-linux mount kmod fuse3 libnbd-bin \
         nfs-common nfs-kernel-server nfs-ganesha nfs-ganesha-vfs \
     && apt-get clean \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/log/apt /var/log/dpkg.log

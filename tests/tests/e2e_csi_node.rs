@@ -57,7 +57,6 @@ fn volumes_live_on_a_node() {
     two_pods_of_a_node_share_a_volume_unless_it_is_for_one_pod(&mut world);
     a_device_that_holds_anything_is_never_formatted(&mut world);
     mount_and_mkfs_options_reach_the_kernel(&mut world);
-    a_copy_of_a_mounted_file_system_is_not_read_without_its_journal(&mut world);
     a_file_system_that_takes_no_more_writes_is_mended_for_the_next_pod(&mut world);
     a_container_that_keeps_an_old_mount_does_not_keep_the_next_pod_away(&mut world);
     a_device_becomes_no_other_volumes_while_it_is_staged(&mut world);
@@ -339,30 +338,6 @@ fn mount_and_mkfs_options_reach_the_kernel(world: &mut World) {
         !text.contains("no-such-option"),
         "mount options are not for logs: {text}"
     );
-}
-
-fn a_copy_of_a_mounted_file_system_is_not_read_without_its_journal(world: &mut World) {
-    let (node, cluster) = (&mut world.nodes[0], &world.cluster);
-    for fs in ["ext4", "xfs"] {
-        let (name, copy) = (format!("live-{fs}"), format!("copy-{fs}"));
-        let volume = node.ok(&format!("csi create {name} $((320<<20)) --fs {fs}"));
-        node.ok(&format!(
-            "t=$(csi up {volume} --node node-1 --fs {fs})\necho synced >$t/f; sync $t/f $t"
-        ));
-        cluster.ok(&["volume", "create", &copy, "--from-volume", &name]);
-        let shown = cluster.json(&["volume", "show", &copy]);
-        let id = shown["id"].as_str().unwrap();
-        let text = node.refused(
-            Code::FailedPrecondition,
-            &format!("csi up {id} --node node-1 --mode many"),
-        );
-        assert!(text.contains("journal"), "{text}");
-        node.ok(&format!(
-            "csi down {id} --node node-1\ncsi up {id} --node node-1; csi down {id} --node node-1\n\
-             t=$(csi up {id} --node node-1 --mode many)\ntest $(cat $t/f) = synced\n\
-             csi down {id} --node node-1; csi down {volume} --node node-1"
-        ));
-    }
 }
 
 fn a_file_system_that_takes_no_more_writes_is_mended_for_the_next_pod(world: &mut World) {

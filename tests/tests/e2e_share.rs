@@ -573,6 +573,14 @@ fn a_client_gets_rid_of_a_share_whose_server_is_gone_for_good(world: &mut World)
     let dead = world.nodes[2].take().unwrap();
     dead.attach.node.power_off();
     let r#use = world.r#use(1);
+    // Kubelet's request for statistics blocks in the kernel, and keeps the pod's mount busy.
+    world.ok(
+        1,
+        &format!(
+            "timeout 3 /share/ashlar-csi-call stats {} || test $? = 124",
+            r#use
+        ),
+    );
     world.ok(1, &format!("csi down {}; test ! -e {path}", r#use));
     wait_until("no mount is left", MINUTE, || {
         let mounts = world.ok(1, "grep -c ' nfs4 ' /proc/self/mountinfo || true");

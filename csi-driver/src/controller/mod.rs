@@ -11,7 +11,7 @@ mod snapshots;
 mod source;
 mod volumes;
 
-pub use publish::READ_ONLY_KEY;
+pub use publish::{MULTI_ATTACH_KEY, READ_ONLY_KEY};
 
 use std::collections::HashMap;
 

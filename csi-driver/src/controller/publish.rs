@@ -23,6 +23,8 @@ use crate::{rpc, validate, volume_id};
 
 /// In the publish context: `true` if the volume is to be attached read-only.
 pub const READ_ONLY_KEY: &str = "readOnly";
+/// In the publish context: `true` if other nodes may write to the raw block volume, too.
+pub const MULTI_ATTACH_KEY: &str = "multiAttach";
 
 impl ControllerService {
     pub(super) async fn publish(
@@ -59,7 +61,10 @@ impl ControllerService {
                 }
             }
             tracing::info!(%volume, node, read_only, "volume published");
-            let context = HashMap::from([(READ_ONLY_KEY.to_owned(), read_only.to_string())]);
+            let mut context = HashMap::from([(READ_ONLY_KEY.to_owned(), read_only.to_string())]);
+            if mode == pb::AttachMode::Shared {
+                context.insert(MULTI_ATTACH_KEY.to_owned(), true.to_string());
+            }
             Ok(rpc::ControllerPublishVolumeResponse {
                 publish_context: context,
             })

@@ -76,6 +76,11 @@ pub fn find(name: &str) -> Result<Option<Mapper>> {
     Ok(found.into_iter().next())
 }
 
+/// The device-mapper devices, of any target, whose names begin with `prefix`.
+pub fn with_prefix(prefix: &str) -> Result<Vec<Mapper>> {
+    find_in(Path::new(BLOCK_DEVICES), |n| n.starts_with(prefix))
+}
+
 /// The mapper of a volume over its device, whoever made it, if there is one.
 pub fn over(volume: VolumeId, device: DeviceNumber) -> Result<Option<Mapper>> {
     let common = name(volume);

@@ -1,16 +1,18 @@
 //! Looking for, making, checking and growing file systems.
 //!
 //! Invariants: a device that cannot be read is an error, never an empty device; nothing here decides whether a
-//! device may be formatted (that is `node/format.rs`); the features of a new file system are spelled out, so that
-//! kernels older than the image's tools mount it.
+//! device may be formatted (that is `node/format.rs`).
 
-use std::io::Read as _;
+use std::io::{Read as _, Seek as _, SeekFrom};
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::Duration;
 
 use nbd_client::node::device::in_use;
 use rustix::io::Errno;
+use rustix::mount::{FsPickFlags, fsconfig_reconfigure, fsconfig_set_flag, fspick};
 
+use super::mkfs::{self, Content};
 use super::programs::{run, run_ok};
 use crate::errors::{Error, Result};
 use crate::parameters::FsType;
@@ -24,16 +26,11 @@ const GROW_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Where every signature that blkid knows begins, or nearly.
 const HEAD_BYTES: usize = 128 * 1024;
-/// ext4 as kernel 4.x knows it; `none` clears what mke2fs.conf says.
-const EXT4_FEATURES: &str = "none,has_journal,ext_attr,resize_inode,dir_index,filetype,extent,64bit,flex_bg,\
-     sparse_super,large_file,huge_file,dir_nlink,extra_isize,metadata_csum";
-/// XFS as kernel 5.10 knows it.
-const XFS_META: &str = "crc=1,finobt=1,rmapbt=0,reflink=1,bigtime=1,inobtcount=1";
-/// Large extent counters need kernel 5.19.
-const XFS_INODES: &str = "sparse=1,nrext64=0";
 
 /// Where the kernel tells of each ext4 that is mounted.
 const EXT4_STATE: &str = "/sys/fs/ext4";
+/// Where the kernel lists the options of each mounted ext4.
+const EXT4_OPTIONS: &str = "/proc/fs/ext4";
 
 /// What is on a device.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,22 +79,35 @@ fn read_blkid(text: &str) -> Found {
     }
 }
 
-/// Makes a file system. `again`: over the remains of one that was not finished.
+/// As [`make_over`], for a device that may not read as zeroes. `again`: it may hold an unfinished
+/// file system.
 pub async fn make(fs: FsType, device: &Path, options: &[String], again: bool) -> Result<()> {
-    let device = device.to_string_lossy();
-    let mut arguments: Vec<&str> = match fs {
-        // Nothing was ever written, so there is nothing to discard.
-        FsType::Ext4 => vec!["-q", "-O", EXT4_FEATURES, "-I", "256", "-m", "0", "-E"],
-        FsType::Xfs => vec!["-q", "-m", XFS_META, "-i", XFS_INODES],
+    let content = match again {
+        true => Content::Remains,
+        false => Content::Unwritten,
     };
-    match (fs, again) {
-        (FsType::Ext4, false) => arguments.push("nodiscard"),
-        (FsType::Ext4, true) => arguments.extend(["discard", "-F"]),
-        (FsType::Xfs, false) => arguments.push("-K"),
-        (FsType::Xfs, true) => arguments.push("-f"),
+    make_over(content, fs, device, options).await
+}
+
+/// Creates a file system. `options` are the words of the StorageClass' `mkfsOptions`.
+pub async fn make_over(
+    mut content: Content,
+    fs: FsType,
+    device: &Path,
+    options: &[String],
+) -> Result<()> {
+    let path = device.to_owned();
+    let size_bytes = super::blocking(move || {
+        let size = std::fs::File::open(&path).and_then(|mut f| f.seek(SeekFrom::End(0)));
+        size.map_err(|e| Error::system(format!("read the size of {}", path.display()), e))
+    })
+    .await?;
+    if fs == FsType::Ext4 && content == Content::Zeroes && !mke2fs_trusts_zeroes().await? {
+        content = Content::Unwritten;
     }
-    // The StorageClass has the last word.
-    arguments.extend(options.iter().map(String::as_str));
+    let words = mkfs::arguments(fs, size_bytes, content, options);
+    let device = device.to_string_lossy();
+    let mut arguments: Vec<&str> = words.iter().map(String::as_str).collect();
     arguments.push(&device);
     let program = match fs {
         FsType::Ext4 => "mkfs.ext4",
@@ -105,6 +115,17 @@ pub async fn make(fs: FsType, device: &Path, options: &[String], again: bool) ->
     };
     run_ok(program, &arguments, MKFS_TIMEOUT).await?;
     Ok(())
+}
+
+/// Whether mke2fs supports `assume_storage_prezeroed`, which version 1.47 added.
+async fn mke2fs_trusts_zeroes() -> Result<bool> {
+    // It prints "mke2fs 1.47.0 (5-Feb-2023)".
+    let printed = run("mkfs.ext4", &["-V"], PROBE_TIMEOUT).await?.stderr;
+    let version = printed.split_whitespace().nth(1).unwrap_or_default();
+    let numbers = version
+        .split(['.', '-'])
+        .map_while(|n| n.parse::<u32>().ok());
+    Ok(numbers.ge([1_u32, 47]))
 }
 
 /// Checks a file system that is not mounted, and repairs what can be repaired without asking.
@@ -166,16 +187,68 @@ fn ext4_errors(state: &Path, device: &Path) -> u64 {
 /// Makes a mounted file system as large as its device; does nothing if it is.
 pub async fn grow(fs: FsType, device: &Path, mounted_at: &Path) -> Result<()> {
     match fs {
-        FsType::Ext4 => {
-            let device = device.to_string_lossy();
-            run_ok("resize2fs", &[&device], GROW_TIMEOUT).await?;
-        }
+        FsType::Ext4 => grow_ext4(device, mounted_at).await?,
         FsType::Xfs => {
             let target = mounted_at.to_string_lossy();
             run_ok("xfs_growfs", &["-d", &target], GROW_TIMEOUT).await?;
         }
     }
     Ok(())
+}
+
+/// With `noinit_itable` the kernel zeroes the new inode tables during the resize. With `init_itable`
+/// it leaves them to a background thread, which `noinit_itable` then stops.
+async fn grow_ext4(device: &Path, mounted_at: &Path) -> Result<()> {
+    let path = device.to_owned();
+    let is_thin = super::blocking(move || {
+        let name = path.file_name().unwrap_or_default();
+        let options = std::fs::read_to_string(Path::new(EXT4_OPTIONS).join(name).join("options"));
+        let is_thin = options.is_ok_and(|text| text.lines().any(|o| o == "noinit_itable"));
+        let failed = |e| Error::system(format!("read the superblock of {}", path.display()), e);
+        Ok(is_thin && ext4_can_grow(&path).map_err(failed)?)
+    })
+    .await?;
+    if is_thin {
+        set_option(mounted_at, "init_itable").await;
+    }
+    let grown = run_ok("resize2fs", &[&device.to_string_lossy()], GROW_TIMEOUT).await;
+    if is_thin {
+        set_option(mounted_at, "noinit_itable").await;
+    }
+    grown?;
+    Ok(())
+}
+
+/// Whether a device is larger than its ext4.
+fn ext4_can_grow(device: &Path) -> std::io::Result<bool> {
+    const SUPERBLOCK: u64 = 1024;
+    let mut file = std::fs::File::open(device)?;
+    let device_bytes = file.seek(SeekFrom::End(0))?;
+    let field = |offset: u64| {
+        let mut bytes = [0; 4];
+        let read = file.read_exact_at(&mut bytes, SUPERBLOCK + offset);
+        read.map(|()| u32::from_le_bytes(bytes))
+    };
+    // s_blocks_count_hi, s_blocks_count_lo and s_log_block_size.
+    let blocks = (u64::from(field(0x150)?) << 32) | u64::from(field(0x4)?);
+    let device_blocks = (device_bytes / 1024).checked_shr(field(0x18)?);
+    Ok(device_blocks > Some(blocks))
+}
+
+/// Sets one option of a mounted file system and keeps the others. A failure only costs space.
+async fn set_option(mounted_at: &Path, option: &'static str) {
+    let path = mounted_at.to_owned();
+    let set = super::blocking(move || {
+        let reconfigure = || {
+            let context = fspick(rustix::fs::CWD, &path, FsPickFlags::FSPICK_CLOEXEC)?;
+            fsconfig_set_flag(&context, option)?;
+            fsconfig_reconfigure(&context)
+        };
+        reconfigure().map_err(|e| Error::system(format!("set {option} on {}", path.display()), e))
+    });
+    if let Err(error) = set.await {
+        tracing::warn!(%error, "new inode tables will take space on the disks");
+    }
 }
 
 #[cfg(test)]

@@ -4,9 +4,13 @@
 //! an empty file), and only when nothing is mounted there; after a mount the kernel is asked what is there.
 
 pub mod filesystem;
+pub mod loop_device;
+pub mod mkfs;
 mod mountinfo;
 pub mod nfs;
 mod options;
+pub mod overlay;
+pub mod probe;
 mod programs;
 
 use std::ffi::CString;
@@ -15,6 +19,7 @@ use std::os::unix::fs::{
     DirBuilderExt as _, FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _,
 };
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use rustix::mount::{MountFlags, UnmountFlags};
 use tokio::sync::oneshot;
@@ -29,6 +34,12 @@ use crate::parameters::FsType;
 
 /// Most mounts on top of each other that are taken away.
 const STACKED_MAX: usize = 32;
+/// Time for a busy mount to become free. Any `stat` or `statvfs` makes it busy for a moment, and
+/// kubelet, monitoring agents and this driver issue them at any time.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Pause between two attempts to unmount a busy mount.
+const BUSY_PAUSE: Duration = Duration::from_millis(50);
+const MODPROBE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Mode of directories that are made.
 const DIRECTORY_MODE: u32 = 0o750;
 /// Mode of the file under a block device.
@@ -96,13 +107,6 @@ pub fn mount(device: &Path, target: &Path, fs: FsType, options: &MountOptions) -
     let data = CString::new(options.data.as_str())
         .map_err(|_| Error::invalid("mount_flags", "contains a zero byte"))?;
     rustix::mount::mount(device, target, fs.name(), options.flags, data.as_c_str()).map_err(|e| {
-        if e == rustix::io::Errno::ROFS {
-            return Error::Precondition(format!(
-                "the file system on {} was in use when its node died, or when it was copied: its journal must be replayed, which a \
-                 read-only volume does not take; mount the volume once for writing (ReadWriteOnce)",
-                device.display()
-            ));
-        }
         // The options may hold what is not for logs: they are not shown.
         Error::system(
             format!(
@@ -113,6 +117,22 @@ pub fn mount(device: &Path, target: &Path, fs: FsType, options: &MountOptions) -
             e,
         )
     })
+}
+
+/// Whether [`mount`] failed because a journal must be replayed and the device is read-only.
+pub fn needs_replay(error: &Error) -> bool {
+    matches!(error, Error::System { source, .. } if source.kind() == io::ErrorKind::ReadOnlyFilesystem)
+}
+
+/// Loads a kernel module on hosts that do not load it on demand. If that fails and the module is
+/// really missing, its first use reports the error.
+async fn load_module(name: &str) {
+    if Path::new("/sys/module").join(name).exists() {
+        return;
+    }
+    if let Err(error) = programs::run_ok("modprobe", &[name], MODPROBE_TIMEOUT).await {
+        tracing::debug!(%error, module = name, "cannot load a kernel module");
+    }
 }
 
 /// Makes `source` appear at `target` too.
@@ -147,13 +167,14 @@ pub fn make_read_only(target: &Path) -> Result<()> {
     rustix::mount::mount_remount(target, flags, c"").map_err(failed)
 }
 
-/// Takes away everything that is mounted at a path. Nothing there: OK.
+/// Unmounts everything at a path, and succeeds if nothing is mounted there. Waits for transient
+/// users of the mount. Blocks.
 pub fn unmount(target: &Path) -> Result<()> {
     for _ in 0..STACKED_MAX {
-        if at(&mounts()?, target).is_none() {
+        let Some(mount) = at(&mounts()?, target).cloned() else {
             return Ok(());
-        }
-        match rustix::mount::unmount(target, UnmountFlags::NOFOLLOW) {
+        };
+        match unmount_when_free(&mount) {
             Ok(()) => {}
             // Somebody else was quicker.
             Err(rustix::io::Errno::INVAL | rustix::io::Errno::NOENT) => {}
@@ -169,6 +190,23 @@ pub fn unmount(target: &Path) -> Result<()> {
         "{} is covered by more than {STACKED_MAX} mounts",
         target.display()
     )))
+}
+
+fn unmount_when_free(mount: &Mount) -> rustix::io::Result<()> {
+    let deadline = Instant::now() + BUSY_TIMEOUT;
+    loop {
+        let is_late = Instant::now() >= deadline;
+        let mut flags = UnmountFlags::NOFOLLOW;
+        // The driver's own probe of an unreachable NFS server must not keep a pod from exiting.
+        // The mount is released when the probe returns.
+        if is_late && nfs::is_share(mount) && probe::is_in_flight(&mount.target) {
+            flags |= UnmountFlags::DETACH;
+        }
+        match rustix::mount::unmount(&mount.target, flags) {
+            Err(rustix::io::Errno::BUSY) if !is_late => std::thread::sleep(BUSY_PAUSE),
+            result => return result,
+        }
+    }
 }
 
 /// Removes a path that nothing is mounted at: an empty directory or an empty file. Nothing there: OK.

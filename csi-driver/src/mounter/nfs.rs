@@ -194,7 +194,7 @@ async fn written(
 /// Takes a share's mount away: after `writing` ([`write_back`]) if its server answers, by force if it does not for [`ANSWER_TIMEOUT`].
 pub async fn unmount(target: PathBuf, writing: impl Future<Output = Result<()>>) -> Result<()> {
     let path = target.clone();
-    let answer = blocking(move || Ok(rustix::fs::statvfs(&path).is_ok()));
+    let answer = blocking(move || Ok(super::probe::statvfs(&path).is_ok()));
     if tokio::time::timeout(ANSWER_TIMEOUT, answer).await.is_ok() {
         written(&target, writing, UNMOUNT_TIMEOUT).await?;
         let path = target.clone();

@@ -70,6 +70,16 @@ impl MountOptions {
         self
     }
 
+    /// Adds the defaults for an unencrypted volume, whose unwritten blocks read as zeroes.
+    pub fn thin(mut self, fs: FsType) -> Self {
+        // ext4 would fill the inode tables with zeroes, 1.6 % of the size, also after each growth.
+        if fs == FsType::Ext4 && !self.data.contains("init_itable") {
+            let separator = if self.data.is_empty() { "" } else { "," };
+            self.data = format!("noinit_itable{separator}{}", self.data);
+        }
+        self
+    }
+
     /// Whether they ask for a read-only mount.
     pub fn read_only(&self) -> bool {
         self.flags.contains(MountFlags::RDONLY)
@@ -169,6 +179,15 @@ mod tests {
         assert!(options.read_only() && options.data.is_empty());
         let options = parse(&["inode64"]).complete(FsType::Xfs, true);
         assert_eq!(options.data, "inode64,nouuid");
+    }
+
+    #[test]
+    fn ext4_leaves_its_inode_tables_alone_unless_the_class_says_otherwise() {
+        let thin = |options: &[&str], fs| parse(options).thin(fs).data;
+        assert_eq!(thin(&[], FsType::Ext4), "noinit_itable");
+        assert_eq!(thin(&["discard"], FsType::Ext4), "noinit_itable,discard");
+        assert_eq!(thin(&["init_itable=5"], FsType::Ext4), "init_itable=5");
+        assert_eq!(thin(&[], FsType::Xfs), "");
     }
 
     #[test]

@@ -20,7 +20,7 @@ use ashlar_proto::rpc::metadata as pb;
 
 use super::format::LUKS;
 use super::held::Held;
-use super::stage::mounted_at;
+use super::read_only::require_unmounted;
 use super::{Device, NodeService, Staging};
 use crate::errors::{Error, Result};
 use crate::luks::{self, Activation, Keys, mapper};
@@ -201,15 +201,17 @@ impl NodeService {
         })
     }
 
-    /// Takes the decrypted devices that pods have of a volume away. Those over a device that is the volume's no more go with their last users.
+    /// Removes the devices that were stacked on a volume for pods. Those over an earlier
+    /// attachment are removed on their last close.
     pub(super) async fn close(&self, id: VolumeId) -> Result<()> {
+        self.remove_read_only_devices(id).await?;
         for there in mapper::for_pods(id)? {
             let current = self.device(id).await?.and_then(|device| device.mapper);
             if current.as_ref() == Some(&there.name) {
                 take_away(id, &there.name).await?;
                 continue;
             }
-            require_unmounted(id, &there).await?;
+            require_unmounted(id, &there.path).await?;
             tracing::warn!(volume = %id, mapper = there.name, "a mapper is left from before; it goes with its last user");
             luks::close_after_use(&there.name).await?;
         }
@@ -222,18 +224,8 @@ pub(super) async fn take_away(id: VolumeId, name: &str) -> Result<()> {
     let Some(there) = mapper::find(name)? else {
         return Ok(());
     };
-    require_unmounted(id, &there).await?;
+    require_unmounted(id, &there.path).await?;
     luks::close(name).await
-}
-
-async fn require_unmounted(id: VolumeId, mapper: &mapper::Mapper) -> Result<()> {
-    match mounted_at(mapper.path.clone(), None).await? {
-        None => Ok(()),
-        Some(user) => Err(Error::Precondition(format!(
-            "volume {id} is still mounted at {}; unpublish it there first",
-            user.display()
-        ))),
-    }
 }
 
 /// Opens a mapper, and has the kernel take it away with its last user. Until a file system is mounted that is who has the answer.

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use super::{Device, NodeService, known_id, share};
 use crate::errors::{Error, Result};
 use crate::luks;
+use crate::mounter::loop_device::View;
 use crate::mounter::{self, blocking, filesystem};
 use crate::parameters::FsType;
 use crate::rpc;
@@ -59,6 +60,9 @@ impl NodeService {
             if let Some(mapper) = &device.mapper {
                 luks::resize(mapper).await?;
             }
+            for view in View::of(&device.path).await? {
+                view.resize().await?;
+            }
             if let Use::Mounted { fs, at } = usage {
                 filesystem::grow(fs, &device.path, &at).await?;
             }
@@ -75,7 +79,7 @@ impl NodeService {
 fn find(paths: &[PathBuf], device: &Device) -> Result<Option<Use>> {
     let mounts = mounter::mounts()?;
     for path in paths {
-        if mounter::device_number(path).is_ok_and(|n| n == device.number) {
+        if device.is_at(path)? {
             return Ok(Some(Use::Block));
         }
         let Some(mount) = mounter::at(&mounts, path).filter(|m| m.device == device.number) else {

@@ -7,8 +7,6 @@
 //! - Whatever does not fit together is refused, loudly, and nothing is written.
 //! - Pods do not write to the bare device of a volume whose format is to be done again.
 
-use std::path::Path;
-
 use ashlar_platform::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 
@@ -16,6 +14,7 @@ use super::{Device, NodeService, Staging};
 use crate::errors::{Error, Result};
 use crate::metrics::step;
 use crate::mounter::filesystem::{self, Found};
+use crate::mounter::mkfs::Content;
 use crate::parameters::FsType;
 
 /// How blkid calls an encrypted device.
@@ -42,6 +41,13 @@ pub(super) struct Wanted {
     pub fs: Option<FsType>,
     /// Whether nothing may be written.
     pub read_only: bool,
+}
+
+/// Whether a volume is a clone that keeps its source's file system, whichever its class names.
+pub(super) fn inherits_file_system(volume: &pb::Volume) -> bool {
+    let is_clone = !volume.source_snapshot_id.is_empty() || !volume.source_volume_id.is_empty();
+    let state = volume.format.as_ref().map(pb::VolumeFormat::state);
+    is_clone && state != Some(pb::FormatState::Formatting)
 }
 
 /// Decides; `why not` is a text for an operator.
@@ -120,6 +126,10 @@ impl NodeService {
     ) -> Result<FsType> {
         let found = step("probe", filesystem::probe(&device.path)).await?;
         let has_data = device.attachment.has_data;
+        let wanted = match found {
+            Found::FileSystem(_) if inherits_file_system(volume) => Wanted { fs: None, ..wanted },
+            _ => wanted,
+        };
         let plan = plan(&found, has_data, volume.format.as_ref(), wanted).map_err(|why| {
             tracing::error!(volume = %staging.id, name = volume.name, ?found, ?has_data, why, "volume refused");
             Error::Precondition(format!("volume {} ({}): {why}", staging.id, volume.name))
@@ -132,7 +142,7 @@ impl NodeService {
                 Ok(fs)
             }
             Plan::Format { fs, again } => {
-                self.format(staging, &device.path, fs, again).await?;
+                self.format(staging, device, fs, again).await?;
                 Ok(fs)
             }
         }
@@ -160,15 +170,22 @@ impl NodeService {
     async fn format(
         &self,
         staging: &Staging,
-        device: &Path,
+        device: &Device,
         fs: FsType,
         again: bool,
     ) -> Result<()> {
-        tracing::info!(volume = %staging.id, device = %device.display(), %fs, again, "formatting");
+        tracing::info!(volume = %staging.id, device = %device.path.display(), %fs, again, "formatting");
         self.set_format(staging, fs.name(), pb::FormatState::Formatting)
             .await?;
         let options = &staging.context.mkfs_options;
-        step("format", filesystem::make(fs, device, options, again)).await?;
+        let content = match (again, &device.mapper) {
+            (true, _) => Content::Remains,
+            // Unwritten blocks decrypt to noise.
+            (false, Some(_)) => Content::Unwritten,
+            (false, None) => Content::Zeroes,
+        };
+        let making = filesystem::make_over(content, fs, &device.path, options);
+        step("format", making).await?;
         self.set_format(staging, fs.name(), pb::FormatState::Formatted)
             .await
     }

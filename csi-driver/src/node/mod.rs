@@ -10,6 +10,7 @@ mod format;
 mod held;
 mod info;
 mod publish;
+mod read_only;
 mod reconnect;
 mod serve;
 mod share;
@@ -88,7 +89,7 @@ struct Staging {
     serves: bool,
 }
 
-/// A device of nbd-client, or the decrypted one over it.
+/// A device of nbd-client, or the decrypted device or replay overlay on top of it.
 #[derive(Clone, Debug)]
 struct Device {
     path: PathBuf,
@@ -128,10 +129,11 @@ impl NodeService {
             Some(attachment) if is_fenced(&attachment) || attachment.device.is_empty() => Ok(None),
             Some(attachment) => {
                 let device = device(attachment)?;
-                Ok(Some(match mapper::over(id, device.number)? {
+                let device = match mapper::over(id, device.number)? {
                     Some(mapper) => device.under(mapper),
                     None => device,
-                }))
+                };
+                Ok(Some(device.or_overlay(id)?.0))
             }
             None => Ok(None),
         }

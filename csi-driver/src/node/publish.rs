@@ -2,9 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use super::stage::is_device_file;
+use super::stage::{is_device_file, mounted_at};
 use super::{Device, NodeService, Staging};
 use crate::errors::{Error, Result};
+use crate::mounter::loop_device::{self, View};
 use crate::mounter::{self, DeviceNumber, Mount, blocking};
 use crate::share_server::layout;
 use crate::validate::Mode;
@@ -54,12 +55,13 @@ impl NodeService {
                 return Ok(rpc::NodePublishVolumeResponse {});
             }
             let device = this.ensure_staged(&publishing.staging).await?;
-            blocking(move || match publishing.staging.capability.is_block() {
-                true => publishing.block(&device),
-                false => {
-                    let files = layout::files_below(&publishing.staging.path)?;
-                    publishing.mount(device.number, files)
-                }
+            if publishing.staging.capability.is_block() {
+                publishing.block(&device).await?;
+                return Ok(rpc::NodePublishVolumeResponse {});
+            }
+            blocking(move || {
+                let files = layout::files_below(&publishing.staging.path)?;
+                publishing.mount(device.number, files)
             })
             .await?;
             Ok(rpc::NodePublishVolumeResponse {})
@@ -73,13 +75,34 @@ impl NodeService {
     ) -> Result<rpc::NodeUnpublishVolumeResponse> {
         validate::volume_id(&request.volume_id)?;
         let target = validate::path("target_path", &request.target_path)?.to_owned();
-        let unpublish = blocking(move || {
-            // Without a look at the path before: that would wait for a share's server that is gone.
-            mounter::unmount(&target)?;
-            mounter::remove_mount_point(&target)?;
+        let unpublish = async move {
+            unmount(&target).await?;
+            blocking(move || mounter::remove_mount_point(&target)).await?;
             Ok(rpc::NodeUnpublishVolumeResponse {})
-        });
+        };
         self.locks.run(&request.volume_id, unpublish).await
+    }
+}
+
+/// Unmounts a target, and removes the read-only view that was published there. If the driver exits
+/// in between, unstaging removes the view.
+async fn unmount(target: &Path) -> Result<()> {
+    let target = target.to_owned();
+    let view = blocking(move || {
+        // The path itself is not examined: that would block on an NFS server that is down.
+        let mounts = mounter::mounts()?;
+        let mut views = View::all()?.into_iter();
+        let view = mounter::at(&mounts, &target)
+            .and_then(|mount| views.find(|view| is_device_file(mount, &view.path)));
+        mounter::unmount(&target)?;
+        Ok(view)
+    })
+    .await?;
+    match view {
+        Some(view) if mounted_at(view.path.clone(), None).await?.is_none() => {
+            loop_device::detach(&view.path).await
+        }
+        _ => Ok(()),
     }
 }
 
@@ -140,33 +163,54 @@ impl Publishing {
         self.read_only || staged.is_some_and(|m| m.read_only)
     }
 
-    fn block(&self, device: &Device) -> Result<()> {
-        if self.read_only && !device.attachment.read_only {
-            // A read-only mount of a device's file does not keep anybody from writing to the device.
-            return Err(Error::Precondition(format!(
-                "volume {} is attached for writing, so its device cannot be given out read-only; publish it read-only \
-                 (readOnly in the PersistentVolume's csi source), or use ReadOnlyMany",
-                self.staging.id
-            )));
-        }
-        let mounts = mounter::mounts()?;
-        let file = |m: &Mount| is_device_file(m, &device.path);
+    /// Binds the device's node, or that of a new read-only view if the pod must not write.
+    async fn block(&self, device: &Device) -> Result<()> {
+        let needs_view = self.read_only && !device.attachment.read_only;
+        let views = View::of(&device.path).await?;
+        let mounts = blocking(mounter::mounts).await?;
+        let is_view = |m: &Mount| views.iter().any(|view| is_device_file(m, &view.path));
+        let is_ours = |m: &Mount| is_device_file(m, &device.path) || is_view(m);
         let kubelets = mapped_by_kubelet(&self.target);
-        self.check_single(&mounts, |m| file(m) && kubelets.as_ref() != Some(&m.target))?;
-        if let Some(there) = mounter::at(&mounts, &self.target) {
-            if file(there) {
-                return Ok(());
+        self.check_single(&mounts, |m| {
+            is_ours(m) && kubelets.as_ref() != Some(&m.target)
+        })?;
+        match mounter::at(&mounts, &self.target) {
+            Some(there) if is_ours(there) && is_view(there) == needs_view => return Ok(()),
+            Some(there) if is_ours(there) => {
+                return Err(Error::Exists(format!(
+                    "volume {} is published at {} {}; unpublish it there first",
+                    self.staging.id,
+                    self.target.display(),
+                    if needs_view {
+                        "for writing"
+                    } else {
+                        "read-only"
+                    },
+                )));
             }
-            mounter::unmount(&self.target)?;
+            Some(_) => unmount(&self.target).await?,
+            None => {}
         }
-        mounter::make_file(&self.target)?;
-        mounter::bind(&device.path, &self.target, false)?;
-        match mounter::device_number(&self.target)? == device.number {
-            true => Ok(()),
-            false => Err(Error::Internal(
-                "another device appeared at the target path",
-            )),
-        }
+        let target = self.target.clone();
+        blocking(move || mounter::make_file(&target)).await?;
+        // Each pod gets its own view, so that it never reads what an earlier pod left in the cache.
+        let (source, number) = match needs_view {
+            true => View::create(&device.path)
+                .await
+                .map(|v| (v.path, v.number))?,
+            false => (device.path.clone(), device.number),
+        };
+        let target = self.target.clone();
+        blocking(move || {
+            mounter::bind(&source, &target, false)?;
+            match mounter::device_number(&target)? == number {
+                true => Ok(()),
+                false => Err(Error::Internal(
+                    "another device appeared at the target path",
+                )),
+            }
+        })
+        .await
     }
 
     /// Asks the kernel whether the target is what it is to be.

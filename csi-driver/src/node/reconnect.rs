@@ -142,7 +142,7 @@ impl Keeper {
 fn ask(mounted_at: PathBuf) -> JoinHandle<()> {
     spawn_blocking(move || {
         // The answer does not matter.
-        let _ = rustix::fs::statvfs(&mounted_at);
+        let _ = mounter::probe::statvfs(&mounted_at);
     })
 }
 

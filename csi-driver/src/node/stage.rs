@@ -10,10 +10,10 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use ashlar_proto::rpc::node as attach_pb;
 use tonic::Status;
 
-use super::format::Wanted;
+use super::format::{Wanted, inherits_file_system};
 use super::held::Held;
 use super::{Device, NodeService, Staging, device, is_fenced, known_id, share};
-use crate::controller::READ_ONLY_KEY;
+use crate::controller::{MULTI_ATTACH_KEY, READ_ONLY_KEY};
 use crate::errors::{Error, Result};
 use crate::luks::Secrets;
 use crate::metrics::step;
@@ -32,13 +32,16 @@ impl Staging {
         volume_context: &std::collections::HashMap<String, String>,
         secrets: std::collections::HashMap<String, String>,
     ) -> Result<Self> {
-        let capability = validate::capability("volume_capability", capability)?;
+        let mut capability = validate::capability("volume_capability", capability)?;
         validate::map("publish_context", publish_context)?;
         validate::map("volume_context", volume_context)?;
         let share = share::address(&capability.access, capability.mode, publish_context)?;
-        let published_read_only = publish_context
-            .get(READ_ONLY_KEY)
-            .is_some_and(|v| v == "true");
+        let is_set = |key| publish_context.get(key).is_some_and(|v| v == "true");
+        let published_read_only = is_set(READ_ONLY_KEY);
+        // Kubelet passes only the first access mode of a claim. The attacher considers them all.
+        if capability.is_block() && is_set(MULTI_ATTACH_KEY) {
+            capability.mode = Mode::ManyWriters;
+        }
         Ok(Self {
             id: known_id(volume_id)?,
             path: path.to_owned(),
@@ -157,11 +160,12 @@ impl NodeService {
             read_only: staging.read_only,
         };
         let fs = self.prepare(staging, &volume, &device, wanted).await?;
-        let options = options.complete(fs, staging.read_only);
+        let mut options = options.complete(fs, staging.read_only);
+        if device.mapper.is_none() {
+            options = options.thin(fs);
+        }
         let read_only = options.read_only();
-        let (from, path) = (device.path.clone(), staging.path.clone());
-        let mounting = blocking(move || mounter::mount(&from, &path, fs, &options));
-        step("mount", mounting).await?;
+        let device = Box::pin(mount(staging, device, fs, options)).await?;
         tracing::info!(
             volume = %staging.id,
             device = %device.path.display(),
@@ -199,7 +203,8 @@ impl NodeService {
             );
             return Ok(None);
         }
-        let other_fs = staging.fs().is_some_and(|f| f.name() != mount.fs_type);
+        let other_fs = staging.fs().is_some_and(|f| f.name() != mount.fs_type)
+            && !inherits_file_system(&self.metadata.require(&staging.id.to_string()).await?);
         if other_fs || mount.read_only != read_only {
             return Err(Error::Exists(format!(
                 "volume {} is staged at {} as {}{}; unstage it first",
@@ -306,6 +311,31 @@ impl NodeService {
             Ok(rpc::NodeUnstageVolumeResponse {})
         };
         self.locks.run(&request.volume_id, unstage).await
+    }
+}
+
+/// Mounts a device at the staging path, through an overlay if it is read-only and its journal must
+/// be replayed. Returns the mounted device.
+async fn mount(
+    staging: &Staging,
+    device: Device,
+    fs: FsType,
+    options: MountOptions,
+) -> Result<Device> {
+    let attempt = |device: &Device| {
+        let (from, path, options) = (device.path.clone(), staging.path.clone(), options.clone());
+        step(
+            "mount",
+            blocking(move || mounter::mount(&from, &path, fs, &options)),
+        )
+    };
+    let (device, has_overlay) = device.or_overlay(staging.id)?;
+    match attempt(&device).await {
+        Err(error) if staging.read_only && !has_overlay && mounter::needs_replay(&error) => {
+            let overlay = device.add_overlay(staging).await?;
+            attempt(&overlay).await.map(|()| overlay)
+        }
+        mounted => mounted.map(|()| device),
     }
 }
 

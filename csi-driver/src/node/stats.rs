@@ -37,7 +37,7 @@ impl NodeService {
 
 /// None if the volume is not at that path.
 fn usage(device: &Device, path: &Path) -> Result<Option<Vec<VolumeUsage>>> {
-    if mounter::device_number(path).is_ok_and(|n| n == device.number) {
+    if device.is_at(path)? {
         let total = signed(device.size_bytes);
         return Ok(Some(vec![VolumeUsage {
             total,
@@ -54,7 +54,7 @@ fn usage(device: &Device, path: &Path) -> Result<Option<Vec<VolumeUsage>>> {
 
 /// Of the file system at a path.
 pub(super) fn usage_of(path: &Path) -> Result<Vec<VolumeUsage>> {
-    let stat = rustix::fs::statvfs(path)
+    let stat = mounter::probe::statvfs(path)
         .map_err(|e| Error::system(format!("statvfs {}", path.display()), e))?;
     let bytes = |blocks: u64| signed(blocks.saturating_mul(stat.f_frsize));
     Ok(vec![

@@ -53,6 +53,10 @@ struct Use {
     /// As of the pod or the PersistentVolume.
     #[arg(long)]
     readonly: bool,
+    /// Access mode for ControllerPublish, if not `--mode`. Of a claim with several modes the attacher
+    /// passes the widest, and kubelet the first.
+    #[arg(long)]
+    attach_mode: Option<String>,
     /// `KEY=VALUE` of the secret for NodeStage (repeatable).
     #[arg(long = "secret", value_parser = pair)]
     secrets: Vec<(String, String)>,
@@ -236,10 +240,12 @@ impl Clients {
         if !used.context.is_empty() {
             return Ok((used.context.iter().cloned().collect(), volume_context));
         }
+        let mut capability = used.capability.clone();
+        capability.mode = used.attach_mode.clone().unwrap_or(capability.mode);
         let publish = rpc::ControllerPublishVolumeRequest {
             volume_id: used.volume.clone(),
             node_id: used.node.clone(),
-            volume_capability: Some(used.capability.message()),
+            volume_capability: Some(capability.message()),
             readonly: used.readonly && used.capability.mode != "multi",
             volume_context: volume_context.clone(),
             ..Default::default()
