@@ -326,7 +326,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         std::thread::spawn(move || {
-            for mut socket in listener.incoming().map_while(Result::ok) {
+            for mut socket in listener.incoming().map_while(std::io::Result::ok) {
                 let mut connection = ServerConnection::new(config.clone()).unwrap();
                 let mut stream = Stream::new(&mut connection, &mut socket);
                 if stream.read_exact(&mut [0; 4]).is_ok() {
