@@ -303,7 +303,7 @@ side_by_side() {
 }
 
 # The longest first, so that all end at about the same time.
-long="e2e_share e2e_csi_node e2e_chaos e2e_encryption e2e_node images chart e2e_postgres e2e_clients e2e_group_snapshots"
+long="e2e_share e2e_csi_node e2e_chaos e2e_encryption e2e_node e2e_congestion e2e_csi_claims images chart e2e_postgres e2e_clients e2e_group_snapshots"
 long="$long e2e_share_controller e2e_pod_failover e2e_backup e2e_snapshot_reads e2e_crashes e2e_promotion e2e_service e2e_backup_postgres e2e_sharing e2e_csi_sanity"
 others=
 for name in $(sed -n 's/^mod \(.*\);$/\1/p' tests/tests/e2e.rs); do
