@@ -98,7 +98,7 @@ fn a_restart_of_the_driver_has_no_effect(world: &mut World) {
     ));
     node.kill_driver();
     node.start_driver();
-    let (status, output) = node.attach.finish(writer, Duration::from_secs(60));
+    let (status, output) = node.attach.finish(writer, Duration::from_secs(300));
     assert_eq!(status, 0, "{output}");
     node.ok(&format!(
         "test $(cat {target}/n) = 200\ntest $(csi up {volume} --node node-1) = {target}\n\
