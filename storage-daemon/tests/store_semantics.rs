@@ -303,7 +303,7 @@ fn pull(state: BlockState, block: u16, version: Version) -> PullBlock {
 }
 
 #[test]
-fn the_rebuild_merge_takes_the_source_for_older_epochs_and_versions_for_newer() {
+pub fn the_rebuild_merge_takes_the_source_for_older_epochs_and_versions_for_newer() {
     let e1 = |s| Version::new(1, s);
     let e2 = |s| Version::new(2, s);
     for at_home in [false, true] {

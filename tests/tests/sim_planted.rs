@@ -2,7 +2,8 @@
 //!
 //! `ashlar_platform::planted` says of each what the engines do instead, and which rule that breaks. Here is where it was first caught;
 //! the search begins a little before, so that a change of the simulator that moves it by a few seeds costs nothing. The whole search:
-//! `ashlar-sim --planted NAME --no-damage --no-reverts --no-full-disks --count 10000`.
+//! `ashlar-sim --planted NAME --no-damage --no-reverts --no-full-disks --no-floors --count 10000` (with floors in the world
+//! `rollback`).
 
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -21,7 +22,7 @@ const THREADS: usize = 2;
 const CAUGHT: &[(PlantedBug, World, u64)] = &[
     (AckBeforeExclusion, World::Plain, 100),
     (AckAfterOne, World::Plain, 45),
-    (OldAnswersCount, World::Plain, 3255),
+    (OldAnswersCount, World::Plain, 3465),
     (SkipReconcile, World::Plain, 0),
     (ReconcileOlder, World::Plain, 0),
     (IgnoreSuccessor, World::Plain, 0),
@@ -31,17 +32,15 @@ const CAUGHT: &[(PlantedBug, World, u64)] = &[
     (WatermarkTooEarly, World::Plain, 905),
     (ForgetUnflushed, World::Plain, 50),
     (TrustAnyLife, World::Plain, 50),
-    (ReadInFlight, World::Plain, 7755),
     (TargetsMissWrites, World::Plain, 120),
     (PartialWritesOverlap, World::Plain, 0),
-    (SwitchWithoutDrain, World::Snapshots, 1035),
+    (SwitchWithoutDrain, World::Snapshots, 1090),
     (BelievesBadData, World::Plain, 410),
     (FenceAnsweredAtOnce, World::Plain, 305),
     (LowerEpochsAdmitted, World::Plain, 0),
     (PullByVersion, World::Plain, 560),
     (PullSkipsTrims, World::Plain, 30),
     (PullKeepsExtra, World::Plain, 2150),
-    (PullUndoesNewer, World::Plain, 70),
     (LastArrivalWins, World::Plain, 0),
     (FlushWithoutSync, World::Plain, 0),
     (TrimsIgnored, World::Plain, 0),
@@ -53,7 +52,7 @@ const CAUGHT: &[(PlantedBug, World, u64)] = &[
     (UnpublishedAtOnce, World::Unpublished, 0),
     (RemainsForgotten, World::Plain, 0),
     (TrustRolledBack, World::Rollback, 0),
-    (ReconcileFromHighest, World::Rollback, 0),
+    (ReconcileFromHighest, World::Rollback, 170),
 ];
 
 /// Random schedules provoke them too seldom, or other replicas make up for them: tests of the engines catch them, in these files.
@@ -70,6 +69,7 @@ const ELSEWHERE: &[(&str, &[PlantedBug])] = &[
     (
         "nbd-client/src/engine/tests/planted.rs",
         &[
+            ReadInFlight,
             ReconcileIntoHead,
             OpenWithoutWait,
             WatermarkToTargets,
@@ -86,7 +86,7 @@ const ELSEWHERE: &[(&str, &[PlantedBug])] = &[
     ),
     (
         "storage-daemon/tests/store_planted.rs",
-        &[AnswerBeforeLog, TailBeforeHomes],
+        &[AnswerBeforeLog, TailBeforeHomes, PullUndoesNewer],
     ),
     (
         "metadata-raft/src/model/tests/planted.rs",
@@ -114,6 +114,8 @@ fn options(bug: PlantedBug, world: World) -> Options {
         // The seeds above were found without.
         reverts: false,
         full_disks: false,
+        // Their flushes and checks hide other mistakes.
+        floors: world == World::Rollback,
         ..Options::default()
     }
 }

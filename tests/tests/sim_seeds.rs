@@ -1,20 +1,17 @@
-//! Whole clusters from seeds: 24,000 of them in `make test`, half of them with a volume that clients share, and the same twice gives the same
-//! history.
+//! Whole clusters from seeds: half of them with a volume that clients share, and the same twice gives the same history.
+//! `ASHLAR_LONG=true` runs four times as many of the fixed seeds.
 //!
 //! Most seeds are the same in every run. The others change from day to day, so that the simulator goes on looking; which they
 //! were is printed, and `ASHLAR_SIM_FIRST` runs them again.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use ashlar_tests::e2e::times;
 use ashlar_tests::sim::run::{self, Options, World};
 use ashlar_tests::sim::seeds::{self, Summary};
 
-/// Seeds that are always run, and as many of shared volumes.
-const FIXED: u64 = 10_000;
 /// Seeds that are others each day.
 const VARYING: u64 = 2_000;
-/// So many of them at least are of volumes that are snapshotted, cloned, reverted and resized.
-const WITH_SNAPSHOTS: u64 = 2_000;
 /// Threads: `make test` is meant for two cores.
 const THREADS: usize = 2;
 /// Failures after which a run ends.
@@ -22,6 +19,11 @@ const FAILURES_MAX: usize = 5;
 
 /// Seeds that once failed. What they draw changes with the simulator; the scenarios that they found are in the tests of the engines.
 const FAILED_ONCE: [(World, u64); 0] = [];
+
+/// Seeds that are always run, and as many of shared volumes.
+fn fixed() -> u64 {
+    times("ASHLAR_SIM_SEEDS", 2_500, 10_000)
+}
 
 /// Runs seeds, none of which may fail.
 fn all_pass(first: u64, count: u64) -> Summary {
@@ -43,22 +45,22 @@ fn all_pass(first: u64, count: u64) -> Summary {
 }
 
 #[test]
-fn ten_thousand_clusters_keep_every_promise() {
-    let summary = all_pass(0, FIXED);
-    assert_eq!(summary.seeds, FIXED);
+fn fixed_seeds_keep_every_promise() {
+    let summary = all_pass(0, fixed());
+    assert_eq!(summary.seeds, fixed());
     assert!(
         summary.answered * 10 > summary.requests * 8,
         "{summary:?}: too few requests answered"
     );
     assert!(
-        summary.snapshots > FIXED / 4
-            && summary.resizes > FIXED / 10
-            && summary.reverts > FIXED / 100
-            && summary.refused > FIXED / 100,
+        summary.snapshots > fixed() / 4
+            && summary.resizes > fixed() / 10
+            && summary.reverts > fixed() / 100
+            && summary.refused > fixed() / 100,
         "{summary:?}: too little happens"
     );
     let of = |world: World| summary.worlds.get(&world).copied().unwrap_or(0);
-    assert!(of(World::Snapshots) + of(World::Clones) >= WITH_SNAPSHOTS);
+    assert!(of(World::Snapshots) + of(World::Clones) >= fixed() / 5);
     assert!(
         summary.on_disk * 3 > summary.seeds,
         "{summary:?}: the real store runs too seldom"
@@ -77,6 +79,22 @@ fn so_do_others_each_day() {
     });
     println!("ASHLAR_SIM_FIRST={first}");
     all_pass(first, VARYING);
+}
+
+#[test]
+fn clusters_below_the_feature_level_of_floors_keep_every_promise() {
+    let options = Options {
+        floors: false,
+        ..Options::default()
+    };
+    seeds::many(0..fixed() / 50, THREADS, &options, |report| {
+        assert_eq!(
+            report.failure, None,
+            "ashlar-sim --no-floors --seed {}",
+            report.seed
+        );
+        true
+    });
 }
 
 /// Runs seeds of a world that none has by itself, none of which may fail.
@@ -103,7 +121,7 @@ fn all_of(world: World, count: u64) -> Summary {
 
 #[test]
 fn clients_that_share_a_volume_see_one_order() {
-    let summary = all_of(World::Shared, FIXED);
+    let summary = all_of(World::Shared, fixed());
     assert!(
         summary.answered * 10 > summary.requests * 8,
         "{summary:?}: too few requests answered"
@@ -112,43 +130,43 @@ fn clients_that_share_a_volume_see_one_order() {
 
 #[test]
 fn clients_that_lose_touch_with_each_other_see_one_order() {
-    all_of(World::Estranged, FIXED / 20);
+    all_of(World::Estranged, fixed() / 20);
 }
 
 #[test]
 fn replicas_with_snapshots_move_to_other_disks() {
-    let summary = all_of(World::Moved, FIXED / 10);
+    let summary = all_of(World::Moved, fixed() / 10);
     assert!(summary.snapshots > summary.seeds / 2, "{summary:?}");
 }
 
 #[test]
 fn nobody_is_served_who_has_lost_a_shared_volume() {
-    all_of(World::Unpublished, FIXED / 10);
+    all_of(World::Unpublished, fixed() / 10);
 }
 
 #[test]
 fn a_client_goes_on_without_a_disk_that_stays_away_after_all_lost_power() {
-    all_of(World::Blackout, FIXED / 50);
+    all_of(World::Blackout, fixed() / 50);
 }
 
 #[test]
 fn a_volume_that_is_only_read_outlives_all_nodes_that_had_it() {
-    all_of(World::OnlyRead, FIXED / 50);
+    all_of(World::OnlyRead, fixed() / 50);
 }
 
 #[test]
 fn a_daemon_that_reaches_only_metadata_leaves_a_volume_to_others() {
-    all_of(World::Islands, FIXED / 50);
+    all_of(World::Islands, fixed() / 50);
 }
 
 #[test]
 fn a_client_that_was_away_finds_all_that_it_wrote() {
-    all_of(World::Absent, FIXED / 10);
+    all_of(World::Absent, fixed() / 10);
 }
 
 #[test]
 fn a_replica_that_went_back_in_time_serves_no_old_data() {
-    let summary = all_of(World::Rollback, FIXED / 10);
+    let summary = all_of(World::Rollback, fixed() / 10);
     assert!(summary.rollbacks > summary.seeds / 2, "{summary:?}");
 }
 

@@ -489,9 +489,7 @@ async fn a_lagging_member_gets_a_snapshot() {
     cluster.kill(lagging).await;
     let mut client = cluster.client(cluster.leader().await);
     for i in 0..200 {
-        if i % 20 == 0 {
-            beat(&mut client).await;
-        }
+        beat(&mut client).await;
         create(&mut client, &format!("v{i}")).await.unwrap();
     }
     let leader = cluster.leader().await;

@@ -59,6 +59,9 @@ struct Args {
     /// No disks that are full.
     #[arg(long)]
     no_full_disks: bool,
+    /// No floors, as below feature level 3.
+    #[arg(long)]
+    no_floors: bool,
     /// Leave these faults out, by their places in the schedule.
     #[arg(long, value_delimiter = ',')]
     without: Vec<usize>,
@@ -110,6 +113,7 @@ impl Args {
             damage: !self.no_damage,
             reverts: !self.no_reverts,
             full_disks: !self.no_full_disks,
+            floors: !self.no_floors,
             planted: self.planted,
             less: Less {
                 without: self.without.clone(),
@@ -329,6 +333,9 @@ fn replay(options: &Options, seed: u64, less: &Less) -> String {
     }
     if !options.reverts {
         command.push_str(" --no-reverts");
+    }
+    if !options.floors {
+        command.push_str(" --no-floors");
     }
     if !options.full_disks {
         command.push_str(" --no-full-disks");

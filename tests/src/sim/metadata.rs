@@ -69,6 +69,8 @@ pub struct Metadata {
     /// Commands that it has not applied yet.
     behind: VecDeque<Command>,
     pub(super) volume: VolumeId,
+    /// Whether clients are told of floors. Below feature level 3 they are not.
+    pub(super) has_floors: bool,
     /// What only the leader knows.
     pub(super) leader: Leader,
     /// The volume as it last was.
@@ -148,6 +150,7 @@ impl Metadata {
             follower: State::new(),
             behind: VecDeque::new(),
             volume,
+            has_floors: true,
             leader: Leader::new(Time(0)),
             deleted: None,
             clock_offset_ms: 0,
@@ -287,7 +290,8 @@ impl Metadata {
 
     /// As the member has it whose state that is.
     fn view_of(&self, state: &State, volume: &Volume, now: Time) -> VolumeView {
-        let message = view::volume(state, volume);
+        let mut message = view::volume(state, volume);
+        message.floor.take_if(|_| !self.has_floors);
         let disks = view::endpoints(&self.state, volume, |d| {
             self.leader.alive(&self.state, d, now)
         });

@@ -149,6 +149,8 @@ pub struct Options {
     pub reverts: bool,
     /// Whether disks may be full.
     pub full_disks: bool,
+    /// Whether clients keep floors (R12), as they do from feature level 3 on.
+    pub floors: bool,
     /// A mistake for the engines to make.
     pub planted: Option<PlantedBug>,
     /// What is left out: to make a failing run smaller.
@@ -165,6 +167,7 @@ impl Default for Options {
             damage: true,
             reverts: true,
             full_disks: true,
+            floors: true,
             planted: None,
             less: Less::default(),
             trace: Trace::Nothing,
@@ -342,6 +345,7 @@ pub fn run(seed: u64, options: &Options) -> Report {
         1
     };
     let mut cluster = Cluster::new(setup, workload, less.requests * users, course);
+    cluster.metadata.has_floors = options.floors;
     let prepared = match is_full {
         true => caught(|| full::prepare(&mut cluster, &mut other)),
         false => Ok(()),

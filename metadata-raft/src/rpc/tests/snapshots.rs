@@ -456,6 +456,9 @@ async fn a_deleted_volume_lasts_as_long_as_its_snapshots() {
     let held = beat(1, &volume, 0, 0);
     let answer = client.heartbeat(held.clone()).await.unwrap().into_inner();
     assert!(answer.drop.is_empty() && answer.set_layers.len() == 1);
+    for node in 2..=3 {
+        client.heartbeat(beat(node, &volume, 0, 0)).await.unwrap();
+    }
     create(&mut client, "v").await.unwrap();
     delete(&mut client, &[&taken[0]]).await;
     assert!(snapshots(&mut client).await.is_empty());

@@ -7,7 +7,8 @@ use super::{absence, backpressure, exclusion, recovery, scenarios, sharing, snap
 
 #[test]
 fn each_is_seen_by_a_test() {
-    let tests: [(PlantedBug, fn()); 8] = [
+    let tests: [(PlantedBug, fn()); 9] = [
+        (ReadInFlight, scenarios::a_read_returns_no_write_that_is_not_acknowledged),
         (
             OpenWithoutWait,
             scenarios::a_second_client_takes_over_and_the_first_stops_without_an_answer,

@@ -110,6 +110,23 @@ fn any_byte_range_is_read_and_written() {
 }
 
 /// A read that the oracle does not judge.
+#[test]
+pub(super) fn a_read_returns_no_write_that_is_not_acknowledged() {
+    let mut saw_the_write = false;
+    for slow in 0..3 {
+        let mut w = World::new(1, 3, 1, 2);
+        let c = w.open(|_| {});
+        w.slow_writes_to = Some(slow);
+        let write = w.write(c, 0, 8, false);
+        w.run_for(ms(50));
+        if stamp_at(&mut w, c, 0) == write {
+            assert!(w.clients[c].answers.contains_key(&write));
+            saw_the_write = true;
+        }
+    }
+    assert!(saw_the_write);
+}
+
 fn raw_read(w: &mut World, c: usize, offset: u64, length: u32) -> u64 {
     let tag = w.submit(c, ClientOp::Read { offset, length });
     w.oracle.quiet = true;
