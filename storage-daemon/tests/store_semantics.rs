@@ -515,8 +515,15 @@ fn incarnations_change_with_the_boot_unless_closed_cleanly() {
         Incarnation(100),
         "closed cleanly"
     );
+    let restored = Harness::open(h.disk.after_power_cut(Cut::LoseAll), 4, 1);
     let mut h = Harness::open(h.disk.after_power_cut(Cut::LoseAll), 3, 1);
-    assert_eq!(h.ready.unwrap().incarnation, Incarnation(101));
+    let incarnation = h.ready.unwrap().incarnation;
+    assert!(incarnation.0 > 100);
+    assert_ne!(
+        restored.ready.unwrap().incarnation,
+        incarnation,
+        "another boot of one image"
+    );
     assert!(h.store.replica(VOLUME).unwrap().suspect);
     h.call(StoreRequest::ClearSuspect { volume: VOLUME })
         .unwrap();

@@ -6,9 +6,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use ashlar_platform::sim::Rng;
-use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, NbdClient, binary, wait_until};
+use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, NbdClient, binary};
 
 const BLOCKS: u64 = 4096;
+/// Bits flipped on a disk that is in service.
+const FLIPS: u32 = 100;
 const LIMIT: Duration = Duration::from_secs(40);
 /// Name of the socket at which the volume's client tells what it has met.
 const STATISTICS: &str = "statistics.sock";
@@ -67,6 +69,29 @@ fn bad_blocks(cluster: &Cluster) -> u64 {
     said["volumes"][0]["bad_blocks_found"].as_u64().unwrap()
 }
 
+/// Reads everything until bad blocks have been met, and then no more. Reads avoid a replica while
+/// it is slow, so the number of passes is bounded by counts and not by time.
+fn read_until_repaired(cluster: &Cluster, client: &mut NbdClient) {
+    let first = bad_blocks(cluster);
+    let mut before = first;
+    for _ in 0..FLIPS {
+        read_all(client);
+        let now = bad_blocks(cluster);
+        if now > first && now == before {
+            return;
+        }
+        assert!(
+            now - first <= 2 * u64::from(FLIPS),
+            "bad blocks are met again and again"
+        );
+        before = now;
+    }
+    panic!(
+        "{} bad blocks were met, and no clean pass followed",
+        before - first
+    );
+}
+
 #[test]
 fn flipped_bits_of_one_replica_are_never_returned_and_are_repaired() {
     let cluster = Cluster::up(ClusterSpec {
@@ -87,15 +112,8 @@ fn flipped_bits_of_one_replica_are_never_returned_and_are_repaired() {
     let mut rng = Rng::new(3);
     for daemon in 1..=3 {
         // While it runs: data pages and log are read back as they are now on the disk. It is asked for its part of the chunks each time.
-        flip(&disk_of(&cluster, daemon), &mut rng, 100);
-        let before = bad_blocks(&cluster);
-        read_all(&mut client);
-        assert!(bad_blocks(&cluster) > before, "no read met any of them");
-        wait_until("what is read is repaired", LIMIT, || {
-            let before = bad_blocks(&cluster);
-            read_all(&mut client);
-            (bad_blocks(&cluster) == before).then_some(())
-        });
+        flip(&disk_of(&cluster, daemon), &mut rng, FLIPS);
+        read_until_repaired(&cluster, &mut client);
         // While it is down: superblock, descriptors and page metadata are read when it starts.
         cluster.ok(&["dev", "kill", &format!("daemon-{daemon}")]);
         flip(&disk_of(&cluster, daemon), &mut rng, 20);
