@@ -24,7 +24,6 @@ mod completions;
 mod connection;
 mod disks;
 mod extents;
-mod idle;
 mod input;
 mod output;
 mod release;

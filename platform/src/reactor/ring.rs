@@ -14,7 +14,6 @@ use std::thread;
 use io_uring::types::{SubmitArgs, Timespec};
 use io_uring::{IoUring, squeue};
 
-use super::idle::{IdleWait, RING_WAIT_MAX};
 use super::watch::{TAKEN_MIN, WATCH_MAX, Watch};
 use crate::clock::{self, Time};
 
@@ -42,9 +41,6 @@ pub(super) struct Ring {
     backlog: VecDeque<squeue::Entry>,
     in_flight: usize,
     watch: Watch,
-    idle_wait: IdleWait,
-    /// The last wait was long, so the next one probably is.
-    is_idle: bool,
 }
 
 impl Ring {
@@ -53,7 +49,7 @@ impl Ring {
     /// # Errors
     /// If the kernel has no io_uring, forbids it, or is too old (before 5.11).
     pub fn new(entries: u32) -> io::Result<Self> {
-        let mut uring = build(entries).map_err(explain_refusal)?;
+        let uring = build(entries).map_err(explain_refusal)?;
         let params = uring.params();
         if !(params.is_feature_nodrop()
             && params.is_feature_ext_arg()
@@ -66,8 +62,6 @@ impl Ring {
             ));
         }
         Ok(Self {
-            idle_wait: IdleWait::new(&mut uring)?,
-            is_idle: false,
             uring,
             backlog: VecDeque::new(),
             in_flight: 0,
@@ -113,8 +107,7 @@ impl Ring {
         }
     }
 
-    /// Submits all that is queued and, if `wait`, waits for a completion or the deadline.
-    /// The wait may end before either. Returns the time.
+    /// Submits all that is queued and, if `wait`, waits for a completion or the deadline. Returns the time.
     ///
     /// # Errors
     /// Only those that mean that the ring is unusable.
@@ -150,35 +143,23 @@ impl Ring {
         } else {
             Some(begun)
         };
-        let result = sleeps_from.map_or(Ok(0), |now| self.sleep(now, deadline));
+        // Some kernels count this wait as iowait. Waiting in `poll` instead is no remedy: deferred
+        // task work signals an eventfd only after an RCU grace period, some 20 ms later.
+        let result = match (sleeps_from, deadline) {
+            (None, _) => Ok(0),
+            (Some(now), Some(deadline)) => {
+                let time = Timespec::from(deadline.since(now));
+                self.uring
+                    .submitter()
+                    .submit_with_args(1, &SubmitArgs::new().timespec(&time))
+            }
+            (Some(_), None) => self.uring.submit_and_wait(1),
+        };
         // No look finds a deadline earlier.
         let found = !self.uring.completion().is_empty();
         let now = clock::now();
         self.watch.waited(found && now.since(begun) < WATCH_MAX);
-        self.is_idle = now.since(begun) >= RING_WAIT_MAX;
         (result, now)
-    }
-
-    /// Submits, and sleeps in the ring for a short time or outside it for any time (`idle`).
-    fn sleep(&mut self, now: Time, deadline: Option<Time>) -> io::Result<usize> {
-        let timeout = deadline.map(|deadline| deadline.since(now));
-        if !self.is_idle {
-            let time = Timespec::from(timeout.map_or(RING_WAIT_MAX, |t| t.min(RING_WAIT_MAX)));
-            let arguments = SubmitArgs::new().timespec(&time);
-            return self.uring.submitter().submit_with_args(1, &arguments);
-        }
-        if self.needs_call() {
-            self.uring.submit()?;
-        }
-        if self.uring.completion().is_empty() {
-            self.idle_wait.sleep(&mut self.uring, timeout)?;
-        }
-        // Runs the task work that posts the completions.
-        if self.needs_call() {
-            self.uring.submit()
-        } else {
-            Ok(0)
-        }
     }
 
     /// Whether the kernel has something to do that only a system call begins.
