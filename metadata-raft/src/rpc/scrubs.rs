@@ -104,8 +104,8 @@ async fn round(member: &Member, interval: Option<Duration>) {
 }
 
 impl Member {
-    /// Has volumes opened that have a replica which went back in time: whoever opens one for the
-    /// scrub excludes that replica, and it is rebuilt. The next heartbeat tries again what is left.
+    /// Starts scrubs of volumes with a rolled-back replica. The scrub's primary excludes that
+    /// replica, which is then rebuilt. The next heartbeat retries the volumes that are left.
     pub(super) async fn scrub_rolled_back(&self, volumes: impl IntoIterator<Item = VolumeId>) {
         let volumes: Vec<_> = volumes
             .into_iter()
