@@ -1,5 +1,4 @@
 //! The `ashlar` program against a metadata server in memory: output, JSON, exit codes, failover.
-//! Longer than 600 lines: a case per command, and all share one fake server.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 mod support;

@@ -1,6 +1,5 @@
 //! A metadata server that keeps everything in memory and decides nothing: enough for the command's
 //! output, exit codes and failover.
-//! Longer than 600 lines: a few lines for each call of the service.
 
 mod daemon;
 

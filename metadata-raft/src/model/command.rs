@@ -1,5 +1,4 @@
 //! Commands of the replicated log and their answers.
-//! Longer than 600 lines: a command is numbered by its place in one list.
 //!
 //! Invariants:
 //! - A command carries everything that its effect depends on (identities, times, placements): apply

@@ -89,21 +89,22 @@ async fn round(member: &Member, interval: Option<Duration>) {
         return;
     }
     tracing::debug!(volumes = plan.begin.len(), "scrubs are due");
-    let operation = Operation::BeginScrubs {
-        volumes: plan.begin,
-        now_unix_ms,
-    };
-    let command = Command {
-        request: RequestKey::generate(),
-        operation,
-    };
-    // What did not come about is due at the next look, here or at another leader.
-    if let Err(Fault::Status(status)) = member.propose(command).await {
-        tracing::debug!(%status, "scrubs could not be begun now");
-    }
+    member.try_begin_scrubs(plan.begin, now_unix_ms).await;
 }
 
 impl Member {
+    /// Proposes scrubs once. Those that do not begin are still due, here or at another leader.
+    async fn try_begin_scrubs(&self, volumes: Vec<VolumeId>, now_unix_ms: u64) {
+        let operation = Operation::BeginScrubs {
+            volumes,
+            now_unix_ms,
+        };
+        let request = RequestKey::generate();
+        if let Err(Fault::Status(status)) = self.propose(Command { request, operation }).await {
+            tracing::debug!(%status, "cannot start scrubs now");
+        }
+    }
+
     /// Starts scrubs of volumes with a rolled-back replica. The scrub's primary excludes that
     /// replica, which is then rebuilt. The next heartbeat retries the volumes that are left.
     pub(super) async fn scrub_rolled_back(&self, volumes: impl IntoIterator<Item = VolumeId>) {
@@ -118,14 +119,7 @@ impl Member {
             ?volumes,
             "replicas went back in time; scrubbing their volumes"
         );
-        let operation = Operation::BeginScrubs {
-            volumes,
-            now_unix_ms: unix_ms(),
-        };
-        let request = RequestKey::generate();
-        if let Err(Fault::Status(status)) = self.propose(Command { request, operation }).await {
-            tracing::debug!(%status, "cannot start scrubs now");
-        }
+        self.try_begin_scrubs(volumes, unix_ms()).await;
     }
 
     pub(super) async fn start_scrubs(

@@ -1,6 +1,4 @@
 //! Whole clusters in one process, over real TCP on loopback and real directories.
-//!
-//! Longer than 600 lines: the helpers of all these tests, and the cases that need no others.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -11,8 +11,6 @@
 //!   [`REQUEST_TIMEOUT`]. What a scrub asks, or block status, excludes no peer that lives, however long it takes.
 //! - Both timeouts restart when a congested link reports progress, but no request waits longer
 //!   than [`CONGESTED_REQUEST_TIMEOUT`].
-//!
-//! Longer than 600 lines: a link, its queue of requests and what becomes of them are one thing.
 
 use std::collections::VecDeque;
 use std::time::Duration;
