@@ -30,6 +30,7 @@ mod release;
 mod ring;
 mod secure;
 mod slab;
+mod sleep;
 mod socket;
 mod teardown;
 mod tls;
@@ -152,7 +153,8 @@ impl Reactor {
     /// # Errors
     /// If the kernel has no io_uring, forbids it, or is older than 5.11.
     pub fn new(config: ReactorConfig) -> io::Result<Self> {
-        let ring = Ring::new(config.entries)?;
+        let waker = Waker::new()?;
+        let ring = Ring::new(config.entries, &waker)?;
         let config = ReactorConfig {
             receive_buffer: config.receive_buffer.max(64 * 1024),
             ..config
@@ -173,7 +175,7 @@ impl Reactor {
             ready: Vec::new(),
             retired: Retired::new(config.receive_buffer),
             pool: BufferPool::new(config.buffer_pool_bytes),
-            waker: Waker::new()?,
+            waker,
             wake_count: Box::new(0),
             wake_in_flight: false,
             no_input: BytesMut::new(),

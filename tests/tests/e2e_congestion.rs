@@ -27,6 +27,14 @@ fn limit(interface: &str, mbit_per_second: u32) -> String {
     )
 }
 
+fn assert_no_iowait_while_idle(node: &mut AttachNode) {
+    // Columns 5 and 6 are idle and iowait, in ticks.
+    let ticks = node.ok("{ head -1 /proc/stat; sleep 2; head -1 /proc/stat; } | \
+         awk '{ idle = $5 - idle; iowait = $6 - iowait } END { print idle, iowait }'");
+    let ticks: Vec<u64> = ticks.split_whitespace().flat_map(str::parse).collect();
+    assert!(ticks[1] <= ticks[0], "idle and iowait: {ticks:?}");
+}
+
 #[test]
 fn a_saturated_link_causes_no_exclusion_and_no_timeout() {
     if !Kernel::selected().is_installed() || !have(&["tc"]) {
@@ -41,6 +49,7 @@ fn a_saturated_link_causes_no_exclusion_and_no_timeout() {
     for number in 0..VOLUMES - 1 {
         node.json(&format!("attach v{number}"));
     }
+    assert_no_iowait_while_idle(&mut node);
     node.ok("head -c 40M /dev/urandom >/tmp/data; modprobe sch_tbf; dmesg --clear");
     node.ok(&limit("vec0", 100));
     let downlink = limit("tap1", 100);
@@ -85,6 +94,7 @@ fn a_node_works_on_linux_6_12() {
     node.ok("cp /share/storage-daemon /run/");
     node.restart_service_with(&format!("--metrics 127.0.0.1:{METRICS_PORT}"));
     the_module_is_loaded_without_partitions_or_else_with_its_defaults(&mut node);
+    assert_no_iowait_while_idle(&mut node);
     zeroing_that_outlasts_the_timeout_ends(&mut node);
     dead_connections_are_counted(&mut node);
     a_file_system_outlives_a_crash_of_the_client_and_grows(&cluster, &mut node);

@@ -14,6 +14,7 @@
 )]
 
 use std::io;
+use std::os::fd::AsRawFd as _;
 
 use io_uring::{opcode, types as uring};
 
@@ -101,7 +102,7 @@ impl Reactor {
         if !self.wake_in_flight {
             self.wake_in_flight = true;
             let start = (&raw mut *self.wake_count).cast();
-            let entry = opcode::Read::new(uring::Fd(self.waker.descriptor()), start, 8)
+            let entry = opcode::Read::new(uring::Fd(self.waker.descriptor().as_raw_fd()), start, 8)
                 .build()
                 .user_data(Kind::Wake.user_data(0));
             // SAFETY: counter and descriptor live in the reactor, which waits for this in its Drop.

@@ -11,9 +11,10 @@ use std::collections::VecDeque;
 use std::io;
 use std::thread;
 
-use io_uring::types::{SubmitArgs, Timespec};
 use io_uring::{IoUring, squeue};
 
+use super::sleep::Sleeper;
+use super::waker::Waker;
 use super::watch::{TAKEN_MIN, WATCH_MAX, Watch};
 use crate::clock::{self, Time};
 
@@ -41,6 +42,7 @@ pub(super) struct Ring {
     backlog: VecDeque<squeue::Entry>,
     in_flight: usize,
     watch: Watch,
+    sleeper: Sleeper,
 }
 
 impl Ring {
@@ -48,8 +50,8 @@ impl Ring {
     ///
     /// # Errors
     /// If the kernel has no io_uring, forbids it, or is too old (before 5.11).
-    pub fn new(entries: u32) -> io::Result<Self> {
-        let uring = build(entries).map_err(explain_refusal)?;
+    pub fn new(entries: u32, waker: &Waker) -> io::Result<Self> {
+        let mut uring = build(entries).map_err(explain_refusal)?;
         let params = uring.params();
         if !(params.is_feature_nodrop()
             && params.is_feature_ext_arg()
@@ -62,6 +64,7 @@ impl Ring {
             ));
         }
         Ok(Self {
+            sleeper: Sleeper::new(&mut uring, waker)?,
             uring,
             backlog: VecDeque::new(),
             in_flight: 0,
@@ -107,7 +110,8 @@ impl Ring {
         }
     }
 
-    /// Submits all that is queued and, if `wait`, waits for a completion or the deadline. Returns the time.
+    /// Submits all that is queued and, if `wait`, waits for a completion or the deadline.
+    /// The wait may end before either. Returns the time.
     ///
     /// # Errors
     /// Only those that mean that the ring is unusable.
@@ -143,22 +147,15 @@ impl Ring {
         } else {
             Some(begun)
         };
-        // Some kernels count this wait as iowait. Waiting in `poll` instead is no remedy: deferred
-        // task work signals an eventfd only after an RCU grace period, some 20 ms later.
-        let result = match (sleeps_from, deadline) {
-            (None, _) => Ok(0),
-            (Some(now), Some(deadline)) => {
-                let time = Timespec::from(deadline.since(now));
-                self.uring
-                    .submitter()
-                    .submit_with_args(1, &SubmitArgs::new().timespec(&time))
-            }
-            (Some(_), None) => self.uring.submit_and_wait(1),
-        };
+        let result = sleeps_from.map_or(Ok(0), |now| {
+            let timeout = deadline.map(|deadline| deadline.since(now));
+            self.sleeper.sleep(&mut self.uring, timeout)
+        });
         // No look finds a deadline earlier.
         let found = !self.uring.completion().is_empty();
         let now = clock::now();
         self.watch.waited(found && now.since(begun) < WATCH_MAX);
+        self.sleeper.waited(now.since(begun));
         (result, now)
     }
 
@@ -278,7 +275,7 @@ mod tests {
 
     #[test]
     fn a_look_tells_whether_it_found_all_there_is() {
-        let mut ring = Ring::new(8).unwrap();
+        let mut ring = Ring::new(8, &Waker::new().unwrap()).unwrap();
         assert!(ring.look(clock::now(), None).is_some(), "nothing is asked");
         // SAFETY: the entry names no memory and no descriptor.
         unsafe { ring.push(opcode::Nop::new().build()) };
@@ -289,7 +286,7 @@ mod tests {
 
     #[test]
     fn a_look_makes_no_wait_longer() {
-        let mut ring = Ring::new(8).unwrap();
+        let mut ring = Ring::new(8, &Waker::new().unwrap()).unwrap();
         let timeout = Duration::from_micros(90);
         // Others may want the processor, but not each time.
         let in_time = (0..20_000).any(|_| {

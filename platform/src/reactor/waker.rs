@@ -5,7 +5,7 @@
 
 use std::fmt;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -49,8 +49,8 @@ impl Waker {
         self.shared.pending.swap(false, Ordering::AcqRel);
     }
 
-    pub(super) fn descriptor(&self) -> RawFd {
-        self.shared.eventfd.as_raw_fd()
+    pub(super) fn descriptor(&self) -> BorrowedFd<'_> {
+        self.shared.eventfd.as_fd()
     }
 }
 
