@@ -39,9 +39,11 @@ USER 65532:65532
 CMD ["/usr/local/bin/ashlar", "help"]
 
 FROM ${BASE} AS ashlar-node
+# NFS-Ganesha finds its export in /etc/mtab, which Docker creates and containerd does not.
 RUN apt-get update \
     && apt-get install -y --no-install-recommends e2fsprogs xfsprogs cryptsetup-bin dmsetup util-linux mount kmod fuse3 libnbd-bin \
         nfs-common nfs-kernel-server nfs-ganesha nfs-ganesha-vfs \
+    && ln -sf ../proc/self/mounts /etc/mtab \
     && apt-get clean \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/log/apt /var/log/dpkg.log
 COPY --from=binaries /out/nbd-client /out/csi-driver /usr/local/bin/

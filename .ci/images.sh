@@ -303,6 +303,7 @@ ok "ashlar has a client for S3"
 
 from localhost/ashlar-node
 added=$(files_of "$tree" | comm -13 "$work/base.files" - | grep /usr/local/ | tr '\n' ' ')
+[ -L "$tree/etc/mtab" ] || fail "ashlar-node has no /etc/mtab, which NFS-Ganesha needs"
 all_run nbd-client csi-driver
 [ "$added" = "./usr/local/bin/csi-driver ./usr/local/bin/nbd-client " ] || fail "ashlar-node has other programs: $added"
 nothing_needless "$tree" ashlar-node

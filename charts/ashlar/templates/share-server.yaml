@@ -73,6 +73,9 @@ spec:
         # cryptsetup has its locks here.
         - name: tmp
           mountPath: /run/cryptsetup
+        # NFS-Ganesha tests here whether the kernel has OFD locks.
+        - name: tmp
+          mountPath: /tmp
         {{- include "ashlar.vaultMount" . | nindent 8 }}
         {{- include "ashlar.tlsMount" . | nindent 8 }}
   volumes:

@@ -86,7 +86,7 @@ impl Children {
                 .map_err(|e| Error::system(format!("look at {program}"), e))?;
             if ended.is_some() || begun.elapsed() > limit {
                 return Err(Error::Precondition(format!(
-                    "{program} does not listen at {what} within {limit:?}; what it printed is above"
+                    "{program} has not opened {what} within {limit:?}; what it printed is above"
                 )));
             }
             tokio::time::sleep(LOOK_PAUSE).await;

@@ -3,17 +3,23 @@
 //! Invariant: its scope, its owner and its file handles are those of the volume, whatever node it runs on: else clients would take a
 //! successor for another server, and lose their locks.
 
+use std::net::Ipv4Addr;
 use std::path::Path;
 
 use super::children::{Children, Ended};
+use super::relay::Relay;
 use super::{GRACE, Layout, NFS_PORT};
 use crate::errors::{Error, Result};
 use crate::mounter::{self, blocking};
+
+/// Where Ganesha listens on loopback, behind the [`Relay`].
+const LOCAL_PORT: u16 = 2048;
 
 /// See the module.
 #[derive(Debug, Default)]
 pub struct Ganesha {
     children: Children,
+    relay: Option<Relay>,
 }
 
 impl Ganesha {
@@ -42,7 +48,15 @@ impl Ganesha {
             &process,
         ];
         self.children.start("ganesha.nfsd", &arguments)?;
-        self.children.wait_listening(NFS_PORT).await
+        self.children.wait_listening(LOCAL_PORT).await?;
+        // If its export fails, Ganesha serves an empty read-only directory instead. A working export
+        // keeps the root of its file system open.
+        let root = layout.files.parent().unwrap_or(&layout.files);
+        self.children.wait_open(&root.to_string_lossy()).await?;
+        let relay = Relay::start(NFS_PORT, (Ipv4Addr::LOCALHOST, LOCAL_PORT).into())
+            .map_err(|e| Error::system(format!("listen on port {NFS_PORT}"), e))?;
+        self.relay = Some(relay);
+        Ok(())
     }
 
     /// Returns when it has ended.
@@ -52,6 +66,7 @@ impl Ganesha {
 
     /// Ends it, at once: what it keeps of clients is on the volume already.
     pub async fn stop(&mut self) {
+        self.relay = None;
         self.children.kill().await;
     }
 }
@@ -60,7 +75,8 @@ fn configure(name: &str, layout: &Layout) -> String {
     let seconds = GRACE.as_secs();
     let (files, state) = (layout.files.display(), layout.state.display());
     format!(
-        "NFS_CORE_PARAM {{ Protocols = 4; NFS_Port = {NFS_PORT}; Enable_NLM = false; Enable_RQUOTA = false; Enable_UDP = false; }}\n\
+        "NFS_CORE_PARAM {{ Protocols = 4; Bind_Addr = 127.0.0.1; NFS_Port = {LOCAL_PORT}; \
+         Enable_NLM = false; Enable_RQUOTA = false; Enable_UDP = false; }}\n\
          NFSv4 {{ Minor_Versions = 1, 2; Lease_Lifetime = {seconds}; Grace_Period = {seconds}; Only_Numeric_Owners = true; \
          RecoveryBackend = fs; RecoveryRoot = \"{state}/ganesha\"; Server_Scope = \"{name}\"; Server_Owner = \"{name}\"; }}\n\
          EXPORT {{ Export_Id = 1; Path = \"{files}\"; Pseudo = \"/\"; Protocols = 4; Transports = TCP; Access_Type = RW; \

@@ -21,6 +21,7 @@ pub mod layout;
 mod nfs;
 mod options;
 mod probe;
+mod relay;
 mod server;
 mod service;
 mod silence;
