@@ -92,14 +92,26 @@ def check_scheduling() -> None:
 
 
 def check_pod_failover() -> None:
-    for settings, flags in ((), ["--pod-failover", "--no-shares"]), (("csi.podFailover.enabled=false",), []):
+    for settings, flags in [
+        ((), ["--pod-failover"]),
+        (("csi.shares.enabled=false",), ["--pod-failover", "--no-shares"]),
+        (("csi.podFailover.enabled=false",), []),
+    ]:
         release = render(*settings)
         arguments = pod(release, "Deployment", "csi-controller")["containers"][0]["args"]
         expect(f"flags with {settings}", [a for a in arguments if a in ("--pod-failover", "--no-shares")], flags)
         expect(f"role with {settings}", ("ClusterRole", "ashlar-pod-failover") in release, bool(flags))
 
 
-for check in check_pod_failover, check_hooks, check_disks, check_accounts, check_network_policies, check_scheduling:
+def check_shares() -> None:
+    expect("RWX by default", ("ConfigMap", "ashlar-share-server") in render(), True)
+    expect("role without RWX", ("Role", "ashlar-shares") in render("csi.shares.enabled=false"), False)
+    driver, _, probe = pod(render("csi.node.healthPort=9999"), "DaemonSet", "csi-node")["containers"]
+    expect("probed port", driver["livenessProbe"]["httpGet"]["port"], 9999)
+    expect("served port", "--health-port=9999" in probe["args"], True)
+
+
+for check in check_pod_failover, check_shares, check_hooks, check_disks, check_accounts, check_network_policies, check_scheduling:
     check()
 for problem in problems:
     print(f"WRONG {problem}")

@@ -210,7 +210,7 @@ csi:
   # File systems on several nodes (ReadWriteMany with volumeMode: Filesystem): an NFS server per volume, in a pod that the controller makes.
   # The controller may then make pods in the release's namespace: docs/kubernetes.md, "Shared file systems".
   shares:
-    enabled: false
+    enabled: true
     # Of each server.
     resources:
       requests:
@@ -232,6 +232,8 @@ csi:
     tolerations: []
     podAnnotations: {}
   node:
+    # Port of the liveness probe. With shares it is a port of the host, where other CSI drivers often use 9808.
+    healthPort: 9505
     resources:
       requests:
         cpu: 25m

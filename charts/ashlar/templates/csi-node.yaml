@@ -1,6 +1,7 @@
 {{- $name := include "ashlar.fullname" . }}
 {{- $c := .Values.csi }}
 {{- $plugin := printf "%s/plugins/%s" $c.kubeletDir $c.driverName }}
+{{- $healthPort := $c.node.healthPort | default 9505 }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -71,7 +72,7 @@ spec:
           {{- if not $c.shares.enabled }}
           ports:
             - name: healthz
-              containerPort: 9808
+              containerPort: {{ $healthPort }}
             {{- if .Values.metrics.enabled }}
             - name: metrics
               containerPort: {{ .Values.metrics.ports.csi }}
@@ -80,7 +81,7 @@ spec:
           livenessProbe:
             httpGet:
               path: /healthz
-              port: 9808
+              port: {{ $healthPort }}
             initialDelaySeconds: 10
             periodSeconds: 10
             timeoutSeconds: 5
@@ -134,7 +135,7 @@ spec:
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args:
             - --csi-address=/csi/csi.sock
-            - --health-port=9808
+            - --health-port={{ $healthPort }}
             - --probe-timeout=4s
             - --v={{ $c.sidecars.verbosity }}
           securityContext:
