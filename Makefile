@@ -4,9 +4,10 @@ TARGET := $(or $(CARGO_TARGET_DIR),target)
 BIN := $(TARGET)/release
 CHAOS ?= --seconds 3600
 PROGRAMS := -p metadata-raft -p storage-daemon -p nbd-client -p csi-driver -p ashlar-cli -p ashlar-bench
+CLUSTER = $(TARGET)/debug/ashlar-kubernetes --tools "$$(.ci/install-go-tools.sh --directory)" --directory $(TARGET)/kubernetes
 
 .DEFAULT_GOAL := help
-.PHONY: help build demo check test sim fuzz chaos kubernetes bench bench-quick bench-csi images fmt clean-dev
+.PHONY: help build demo check test sim fuzz chaos kubernetes conformance kubernetes-setup bench bench-quick bench-csi images fmt clean-dev
 
 help: ## Lists the commands
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -38,10 +39,15 @@ chaos: ## An hour of faults on a real cluster; other options with CHAOS="--secon
 	$(CARGO) build --workspace --bins --locked
 	@$(TARGET)/debug/ashlar-chaos $(CHAOS)
 
-kubernetes: ## The chart on a real Kubernetes of three nodes, made here from source (a quarter of an hour at first); needs root
-	$(CARGO) build --workspace --bins --locked
-	@.ci/kubernetes.sh $(TARGET)/debug
-	ASHLAR_KUBERNETES=1 $(CARGO) test --workspace --locked --test e2e e2e_kubernetes:: -- --nocapture
+kubernetes: kubernetes-setup ## The chart on a real Kubernetes, with power cuts; only some with SCENARIOS=pod-failover; needs root
+	@$(CLUSTER) test $(SCENARIOS)
+
+conformance: kubernetes-setup ## Upstream's External.Storage suite on that cluster; only some with FOCUS=REGEX; needs root
+	@$(CLUSTER) conformance --focus '$(FOCUS)'
+
+kubernetes-setup: build
+	$(CARGO) build --locked -p ashlar-kubernetes
+	@.ci/kubernetes.sh $(BIN) >/dev/null
 
 bench: build ## Speed, CPU and memory against the raw disk and qemu-nbd, CSI, healing, shared volumes; results in bench/out
 	@.ci/install-tools.sh demo

@@ -183,7 +183,7 @@ done
 ok "every flag and path is known to the programs"
 
 if command -v shellcheck >/dev/null; then
-    shellcheck .ci/chart*.sh .ci/kubernetes-schemas.sh .ci/install-*.sh || fail "shellcheck"
+    shellcheck .ci/chart*.sh .ci/kubernetes*.sh .ci/install-*.sh tests/kubernetes/cluster/*.sh || fail "shellcheck"
     ok "shellcheck"
 fi
 

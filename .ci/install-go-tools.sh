@@ -93,7 +93,7 @@ done
 kubernetes() {
     module=tests/go/kubernetes
     made=$directory/kubernetes/bin
-    stamp=$(cat $module/go.* tests/go/csi-probes/go.* .ci/install-go-tools.sh | cksum)
+    stamp=$(cat $module/go.* $module/*/*.go tests/go/csi-probes/go.* .ci/install-go-tools.sh | cksum)
     if [ "$(cat "$made/.stamp" 2>/dev/null)" = "$stamp" ]; then
         return
     fi
@@ -103,11 +103,13 @@ kubernetes() {
     version=$(sed -n 's|^\tk8s.io/kubernetes \(v[0-9.]*\).*|\1|p' $module/go.mod)
     about=k8s.io/component-base/version
     flags="-s -w -X $about.gitVersion=$version -X $about.gitMajor=1 -X $about.gitMinor=$(echo "$version" | cut -d . -f 2)"
-    (cd $module && go build -buildvcs=false -ldflags "$flags" -o "$made/" tool) || return
-    (cd tests/go/csi-probes && go build -buildvcs=false -ldflags "-s -w" -o "$made/" tool) || return
+    # Static, so that their images need nothing else.
+    static_go() { CGO_ENABLED=0 GOBIN=$made GOFLAGS="-buildvcs=false -gcflags=all=-dwarf=false" go "$@"; }
+    (cd $module && static_go build -ldflags "$flags" -o "$made/" tool) || return
+    (cd tests/go/csi-probes && static_go build -ldflags "-s -w" -o "$made/" tool) || return
     # Its directory is called so.
     mv "$made/server" "$made/etcd"
-    GOBIN=$made GOFLAGS=-buildvcs=false go install -ldflags "-s -w" github.com/coredns/coredns@v1.15.0 || return
+    (cd $module && static_go test -c -vet=off -ldflags "$flags" -o "$made/conformance.test" ./conformance) || return
     echo "$stamp" >"$made/.stamp"
 }
 case $wanted in

@@ -1,12 +1,13 @@
 #!/bin/sh
-# Prepares what tests/kubernetes/cluster.sh needs: Kubernetes and the CSI sidecars, built from their Go modules; containerd and runc of Debian,
-# which are not installed; and the images that the chart names, of the programs in DIRECTORY. Prints where all that is.
-# Usage: .ci/kubernetes.sh [DIRECTORY]      quarter of an hour of processor time at first, then half a minute
+# Prepares the cluster of tests/kubernetes: Kubernetes, the CSI sidecars and the conformance suite, built from their Go
+# modules; Debian's containerd and runc, extracted but not installed; and all images.
+# Usage: .ci/kubernetes.sh [DIRECTORY]      DIRECTORY has Ashlar's binaries. Prints the output directory.
+# `make kubernetes-setup` builds what it needs, and runs it.
 set -eu
 cd "$(dirname "$0")/.."
 mkdir -p "${CARGO_TARGET_DIR:-target}"
 target=$(cd "${CARGO_TARGET_DIR:-target}" && pwd)
-programs=${1:-$target/debug}
+programs=${1:-$target/release}
 chart=charts/ashlar
 
 fail() {
@@ -14,8 +15,8 @@ fail() {
     exit 1
 }
 {
-    .ci/install-tools.sh
-    .ci/install-go-tools.sh helm versitygw kubernetes
+    CI=true .ci/install-tools.sh kubernetes
+    CI=true .ci/install-go-tools.sh helm versitygw kubernetes
     tools=$(.ci/install-go-tools.sh --directory)/kubernetes
 
     # Without them there is no cluster.
@@ -61,6 +62,17 @@ print(value)' $chart/values.yaml "$@"
         esac
         set -- "$@" "$(value csi sidecars registry)/$image=$tools/bin/$name"
     done
+    # The workloads' image also replaces the images of the conformance suite, which need a registry.
+    toolbox=$tools/toolbox
+    rm -rf "$toolbox"
+    mkdir -p "$toolbox/usr/local/bin" "$toolbox/usr/bin"
+    cp /bin/busybox "$target/debug/ashlar-writer" "$toolbox/usr/local/bin"
+    # The suite uses options of these three that Debian's busybox lacks.
+    busybox --list | grep -vxE 'busybox|dd|base64|nsenter' | xargs -I {} ln -s busybox "$toolbox/usr/local/bin/{}"
+    ln -s ../local/bin/busybox "$toolbox/usr/bin/sh"
+    upstream=registry.k8s.io/e2e-test-images
+    set -- "$@" "localhost/toolbox:1,$upstream/busybox:1.37.0-1,$upstream/glibc-dns-testing:2.0.0,$upstream/nginx:1.15-4=$toolbox" \
+        "$upstream/agnhost:2.63.0,registry.k8s.io/pause:3.10.2=$tools/bin/agnhost"
     python3 .ci/kubernetes_images.py "$tools/images/base.tar" "$tools/images/others.tar" "$@"
     rm "$tools/images/base.tar"
 
@@ -77,6 +89,7 @@ print(value)' $chart/values.yaml "$@"
         cat "$controller/rbac-snapshot-controller.yaml"
         echo ---
         sed -e "s/snapshot-controller:v.*/snapshot-controller:$release/" -e 's/replicas: 2/replicas: 1/' \
+            -e 's|^\( *\)serviceAccountName:.*|&\n\1nodeName: node-3|' \
             -e 's/^\( *\)- "--leader-election=true"/&\n\1- "--feature-gates=CSIVolumeGroupSnapshot=true"/' "$controller/setup-snapshot-controller.yaml"
         for kind in servicemonitors prometheusrules; do
             echo ---

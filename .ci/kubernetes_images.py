@@ -1,8 +1,9 @@
 """Writes images of single programs, in an archive as `docker save` makes them.
 
-Usage: kubernetes_images.py BASE.tar OUT.tar IMAGE=PROGRAM...     BASE.tar: an archive with one image, on which all of them are
+Usage: kubernetes_images.py BASE.tar OUT.tar IMAGE[,IMAGE...]=PROGRAM...     BASE.tar: an archive with one image, on which all of them are
 
 The program is in the image's root, under its name, and is what runs. Without one: nothing does, for ever, as in a pod's first container.
+A directory in its place is copied to the image's root, and a shell runs by default.
 """
 
 import hashlib
@@ -21,10 +22,13 @@ def add(archive, name, content, mode=0o644):
 
 
 def layer(program):
-    """A layer with the program."""
+    """A layer with the program, or with the content of a directory."""
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:
-        add(archive, program.name, program.read_bytes(), 0o755)
+        if program.is_dir():
+            archive.add(program, ".")
+        else:
+            add(archive, program.name, program.read_bytes(), 0o755)
     return buffer.getvalue()
 
 
@@ -47,17 +51,17 @@ def main():
                 add(archive, f"{digest}.tar", content)
                 layers.append(f"{digest}.tar")
                 digests.append(f"sha256:{digest}")
-                command = [f"/{program.name}"]
+                command = None if program.is_dir() else [f"/{program.name}"]
             own = {
                 "architecture": config["architecture"],
                 "os": config["os"],
-                "config": {"Entrypoint": command},
+                "config": {"Entrypoint": command} if command else {"Cmd": ["sh"]},
                 "rootfs": {"type": "layers", "diff_ids": digests},
             }
             text = json.dumps(own).encode()
             name = f"{hashlib.sha256(text).hexdigest()}.json"
             add(archive, name, text)
-            manifest.append({"Config": name, "RepoTags": [tag], "Layers": layers})
+            manifest.append({"Config": name, "RepoTags": tag.split(","), "Layers": layers})
         add(archive, "manifest.json", json.dumps(manifest).encode())
 
 

@@ -307,7 +307,7 @@ long="e2e_share e2e_csi_node e2e_chaos e2e_encryption e2e_node e2e_congestion e2
 long="$long e2e_share_controller e2e_pod_failover e2e_backup e2e_snapshot_reads e2e_crashes e2e_promotion e2e_service e2e_backup_postgres e2e_sharing e2e_csi_sanity"
 others=
 for name in $(sed -n 's/^mod \(.*\);$/\1/p' tests/tests/e2e.rs); do
-    case " $long e2e_schedule e2e_kubernetes " in *" $name "*) ;; *) others="$others $name" ;; esac
+    case " $long e2e_schedule " in *" $name "*) ;; *) others="$others $name" ;; esac
 done
 # Tests of the chunk store on simulated disks, and of the model, look at no clock: they run beside the others. PACKAGE/PROGRAM.
 computing="storage-daemon/store tests/model/model_clauses"
@@ -329,12 +329,7 @@ if [ "$result" = FAILED ]; then
 fi
 until is_there tools; do sleep 1; done
 side_by_side
-# It uses the images that were made meanwhile.
-if [ "${ASHLAR_LONG:-}" = true ]; then
-    step kubernetes .ci/kubernetes.sh "$target/debug"
-    # shellcheck disable=SC2046 # nothing, or a command
-    step e2e_kubernetes env -C tests $(counted) "$(path_of e2e)" e2e_kubernetes:: --test-threads=1
-fi
+if [ "${ASHLAR_LONG:-}" = true ]; then step kubernetes env -u RUSTC_WRAPPER make kubernetes; fi
 # What measures time in parts of a second is alone but for the fuzzers, which take what it leaves. Each target has its minute, whatever else runs: nine
 # at a time take less of the processors than one after the other.
 step fuzz env AT_ONCE=9 .ci/fuzz.sh run-built &

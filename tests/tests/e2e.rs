@@ -24,7 +24,6 @@ mod e2e_full_member;
 mod e2e_group_snapshots;
 mod e2e_heal;
 mod e2e_health;
-mod e2e_kubernetes;
 mod e2e_limits;
 mod e2e_metadata_recovery;
 mod e2e_metrics;

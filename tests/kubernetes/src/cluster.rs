@@ -1,0 +1,172 @@
+//! The machines of the test cluster, as `cluster/cluster.sh` creates them.
+//!
+//! Invariant: the cluster has its own network, mount and PID namespaces, and ends with the process
+//! that started it.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use crate::kubectl::Kubectl;
+use crate::process::{Background, run, wait_until};
+
+/// The directory of this crate.
+pub const SOURCE: &str = env!("CARGO_MANIFEST_DIR");
+
+/// A node by its number. Nodes 1 to 3 share the host's kernel; the workers have their own.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Node(pub u8);
+
+/// The worker that both stores and mounts in the scenarios.
+pub const STORAGE_WORKER: Node = Node(4);
+/// The worker that only mounts.
+pub const DISKLESS_WORKER: Node = Node(5);
+
+impl std::fmt::Display for Node {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "node-{}", self.0)
+    }
+}
+
+pub struct Cluster {
+    tools: PathBuf,
+    directory: PathBuf,
+    /// The host's id of the cluster's PID 1.
+    init: String,
+    /// `unshare` and the lock on the directory, if this process started the cluster.
+    owned: Option<(Background, File)>,
+}
+
+impl Cluster {
+    /// Joins the cluster that runs in `directory`, or starts a new one there.
+    pub fn open(tools: &Path, directory: &Path) -> Self {
+        let tools = std::path::absolute(tools).unwrap();
+        assert!(
+            tools.join("kubernetes/objects.yaml").exists(),
+            "{} has no Kubernetes: run .ci/kubernetes.sh",
+            tools.display()
+        );
+        std::fs::create_dir_all(directory).unwrap();
+        let lock = File::create(directory.join("lock")).unwrap();
+        let directory = directory.canonicalize().unwrap().join("cluster");
+        let is_new = lock.try_lock().is_ok();
+        let mut owned = is_new.then(|| (start(&tools, &directory), lock));
+        for stage in ["booting", "ready"] {
+            let what = format!("the cluster in {}", directory.display());
+            wait_until(&what, || {
+                if let Some((process, _)) = &mut owned {
+                    let status = process.0.try_wait().unwrap();
+                    assert!(status.is_none(), "{what} exited: see cluster.log there");
+                }
+                directory.join(stage).exists().then_some(())
+            });
+        }
+        let init = std::fs::read_to_string(directory.join("init.pid")).unwrap();
+        Self {
+            tools,
+            directory,
+            init: init.trim().to_owned(),
+            owned,
+        }
+    }
+
+    /// A path in the cluster's directory.
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.directory.join(name)
+    }
+
+    /// A path among what `.ci/kubernetes.sh` has prepared.
+    pub fn prepared(&self, name: &str) -> PathBuf {
+        self.tools.join("kubernetes").join(name)
+    }
+
+    /// A test tool or a binary of the host, to be run in the cluster's network.
+    pub fn tool(&self, name: &str) -> Command {
+        let built = [self.prepared("bin").join(name), self.tools.join(name)];
+        let built = built.into_iter().find(|path| path.exists());
+        let mut command = Command::new("nsenter");
+        command.args(["--target", &self.init, "--net"]);
+        command.arg(built.unwrap_or_else(|| name.into()));
+        command.env("KUBECONFIG", self.path("admin.conf"));
+        command.env("KUBECACHEDIR", self.path("cache"));
+        command
+    }
+
+    /// kubectl in the namespace of the workloads.
+    pub fn kubectl(&self) -> Kubectl<'_> {
+        Kubectl {
+            cluster: self,
+            namespace: "default",
+        }
+    }
+
+    /// Runs a shell script on a node as root.
+    pub fn on(&self, node: Node, script: &str) -> String {
+        let mut ssh = self.tool("ssh");
+        ssh.arg("-F").arg(self.path("ssh.conf"));
+        run(ssh.arg(format!("10.77.0.10{}", node.0)).arg(script))
+    }
+
+    /// Cuts a worker's power. Its memory, with the page cache, is lost.
+    pub fn power_off(&self, worker: Node) {
+        let pid = std::fs::read_to_string(self.path(&format!("{worker}.pid"))).unwrap();
+        run(self.inside().args(["kill", "-KILL", pid.trim()]));
+    }
+
+    /// Boots a worker again, and waits until it is Ready.
+    pub fn power_on(&self, worker: Node) {
+        let (kubectl, node) = (self.kubectl(), format!("node/{worker}"));
+        let boot = || kubectl.get(&node)["status"]["nodeInfo"]["bootID"].take();
+        let before = boot();
+        let mut command = self.inside();
+        command.args(["setsid", "--fork", "sh"]);
+        command.arg(format!("{SOURCE}/cluster/worker-boot.sh"));
+        command.arg(self.tools.join("kubernetes"));
+        run(command.arg(&self.directory).arg(worker.0.to_string()));
+        wait_until("the worker's kubelet", || (boot() != before).then_some(()));
+        kubectl.finish(&format!("wait {node} --for=condition=Ready"));
+    }
+
+    fn inside(&self) -> Command {
+        let mut command = Command::new("nsenter");
+        command.args(["--target", &self.init, "--net", "--mount", "--pid"]);
+        command
+    }
+}
+
+fn start(tools: &Path, directory: &Path) -> Background {
+    if directory.exists() {
+        std::fs::remove_dir_all(directory).unwrap();
+    }
+    std::fs::create_dir(directory).unwrap();
+    println!("Starting a cluster in {}", directory.display());
+    let log = File::create(directory.join("cluster.log")).unwrap();
+    let child = Command::new("setpriv")
+        .args(["--pdeathsig=KILL", "unshare", "--net", "--mount", "--pid"])
+        .args(["--fork", "--kill-child=KILL", "sh"])
+        .arg(format!("{SOURCE}/cluster/cluster.sh"))
+        .arg(tools.join("kubernetes"))
+        .arg(directory)
+        .stdin(Stdio::null())
+        .stdout(log.try_clone().unwrap())
+        .stderr(log)
+        .spawn();
+    Background(child.unwrap())
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            for what in ["pods --output=wide", "events --field-selector=type=Warning"] {
+                let line = format!("get {what} --all-namespaces");
+                let _ = self.kubectl().command(&line).status();
+            }
+            eprintln!("Logs and disks stay in {}", self.directory.display());
+        } else if let Some((process, _)) = &mut self.owned {
+            // PID 1 exits last, so nothing writes to the directory once `unshare` has reaped it.
+            run(Command::new("kill").args(["-KILL", &self.init]));
+            process.0.wait().unwrap();
+            std::fs::remove_dir_all(&self.directory).unwrap();
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! Ashlar's Helm release, installed and upgraded as `docs/kubernetes.md` says.
+
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::cluster::{Cluster, Node, SOURCE};
+use crate::kubectl::{Kubectl, list};
+use crate::process::{run, wait_until};
+
+const NAMESPACE: &str = "ashlar-system";
+
+pub struct Release<'a> {
+    pub cluster: &'a Cluster,
+    /// kubectl in the release's namespace.
+    pub system: Kubectl<'a>,
+}
+
+impl<'a> Release<'a> {
+    /// Installs the chart with disks on `storage`, unless the cluster has a release.
+    pub fn install(cluster: &'a Cluster, storage: &[Node], settings: &[&str]) -> Self {
+        let system = Kubectl {
+            cluster,
+            namespace: NAMESPACE,
+        };
+        let release = Self { cluster, system };
+        if !system.get(&format!("namespace/{NAMESPACE}")).is_null() {
+            return release;
+        }
+        println!("Installing the chart");
+        for node in storage {
+            system.run(&format!("label node {node} ashlar.io/storage=true"));
+        }
+        system.run(&format!("create namespace {NAMESPACE}"));
+        let level = "pod-security.kubernetes.io/enforce=privileged";
+        system.run(&format!("label namespace {NAMESPACE} {level}"));
+        let values = format!("--values={SOURCE}/values.yaml");
+        release.deploy("install", &values, settings);
+        assert!(release.ashlar("pool list").contains("main"));
+        for pod in system.items("pods") {
+            for container in list(&pod["status"]["containerStatuses"]) {
+                assert_eq!(container["restartCount"], 0, "{container}");
+            }
+        }
+        // The CLI prints its answer, and no warning.
+        let mut command = system.command("exec ashlar-metadata-1 -- ashlar node list");
+        let stderr = command.output().unwrap().stderr;
+        assert_eq!(String::from_utf8_lossy(&stderr), "");
+        release
+    }
+
+    pub fn upgrade(&self, settings: &[&str]) {
+        self.deploy("upgrade", "--reset-then-reuse-values", settings);
+    }
+
+    pub fn helm(&self, operation: &str) -> Command {
+        let mut helm = self.cluster.tool("helm");
+        helm.args([operation, "ashlar", "--namespace", NAMESPACE]);
+        helm
+    }
+
+    fn deploy(&self, operation: &str, values: &str, settings: &[&str]) {
+        let mut helm = self.helm(operation);
+        helm.arg(format!("{SOURCE}/../../charts/ashlar"));
+        helm.args([values, "--timeout=10m"]);
+        run(helm.args(settings.iter().map(|setting| format!("--set={setting}"))));
+        self.wait_healthy();
+    }
+
+    /// Waits until every pod is current and ready, and Ashlar reports no problem.
+    pub fn wait_healthy(&self) {
+        let workloads = "get statefulsets,deployments,daemonsets --output=name";
+        for workload in self.system.run(workloads).lines() {
+            self.system.finish(&format!("rollout status {workload}"));
+        }
+        wait_until("a healthy cluster", || self.is_healthy().then_some(()));
+    }
+
+    pub fn is_healthy(&self) -> bool {
+        let status = "exec ashlar-metadata-1 -- ashlar --output json cluster status";
+        let output = self.system.command(status).output().unwrap();
+        let status: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        status["health"] == "ok"
+    }
+
+    /// Runs the CLI in a metadata pod.
+    pub fn ashlar(&self, line: &str) -> String {
+        self.system
+            .run(&format!("exec ashlar-metadata-1 -- ashlar {line}"))
+    }
+
+    pub fn volume_count(&self) -> usize {
+        let volumes = self.ashlar("--output json volume list");
+        serde_json::from_str::<Vec<Value>>(&volumes).unwrap().len()
+    }
+
+    /// The pods of one of the chart's components.
+    pub fn pods(&self, component: &str) -> Vec<Value> {
+        let selector = format!("app.kubernetes.io/component={component}");
+        self.system.items(&format!("pods --selector={selector}"))
+    }
+
+    /// Deletes all workloads and claims, and waits until their volumes are gone.
+    pub fn delete_workloads(&self) {
+        let all = "delete deployments,statefulsets,pods,pvc --all";
+        self.cluster.kubectl().finish(all);
+        wait_until("the deletion of all volumes", || {
+            (self.volume_count() == 0).then_some(())
+        });
+    }
+}
+
+/// Adds the snapshot controller, its CRDs and those of the Prometheus operator.
+pub fn install_prerequisites(cluster: &Cluster) {
+    let objects = std::fs::read_to_string(cluster.prepared("objects.yaml")).unwrap();
+    cluster.kubectl().apply(&objects);
+}

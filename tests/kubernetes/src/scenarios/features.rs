@@ -1,0 +1,203 @@
+//! The tasks of `docs/kubernetes.md`: every class, an upgrade under load, snapshots, clones,
+//! changes to a claim, imports, backups and the uninstall.
+
+use std::process::Stdio;
+
+use serde_json::{Value, json};
+
+use crate::cluster::STORAGE_WORKER;
+use crate::kubectl::{Kubectl, name, text};
+use crate::process::{self, Background, wait_until};
+use crate::release::{Release, install_prerequisites};
+use crate::workload::{Writer, claim, pod};
+
+const S3_ADDRESS: &str = "10.77.0.1:9000";
+const S3_SECRET: &str = "a-secret-for-tests";
+const ALL_READY: &str = "wait pods --all --for=condition=Ready";
+
+pub fn run(release: &Release<'_>) {
+    let kubectl = release.cluster.kubectl();
+    let writer = Writer::new(release.cluster, "first", "ashlar", "ReadWriteOnce");
+    writer.start_on(STORAGE_WORKER);
+    use_every_class(kubectl);
+    assert_eq!(release.volume_count(), 4);
+    upgrade_with_everything_on(release);
+    let longest = writer.wait_progress(STORAGE_WORKER, 5).longest_write;
+    println!("  longest fsync while Ashlar's pods were replaced: {longest:.1?}");
+    // In this order, because a volume cannot drop a replica that its clones read from.
+    modify_and_grow(kubectl);
+    snapshot_and_clone(kubectl);
+    use_an_ephemeral_volume(kubectl);
+    import_a_volume(release);
+    back_up(release);
+    writer.wait_progress(STORAGE_WORKER, 5);
+    for kind in ["volumegroupsnapshots", "volumesnapshots"] {
+        kubectl.finish(&format!("delete {kind} --all"));
+    }
+}
+
+pub fn uninstall(release: &Release<'_>) {
+    release.ashlar("volume create last --size 1GiB");
+    let refused = release.helm("uninstall").output().unwrap();
+    assert!(!refused.status.success());
+    let why = release.system.run("logs job/ashlar-pre-delete");
+    assert!(why.contains("volumes exist"), "{why}");
+    release.ashlar("volume delete last --yes");
+    release.delete_workloads();
+    process::run(&mut release.helm("uninstall"));
+}
+
+/// Creates a claim, and an idle pod of the same name.
+fn mount(kubectl: Kubectl<'_>, claim: &Value) {
+    let mut pod = pod(name(claim), name(claim));
+    if claim["spec"]["volumeMode"] == "Block" {
+        let container = &mut pod["spec"]["containers"][0];
+        container["volumeMounts"] = json!([]);
+        container["volumeDevices"] = json!([{ "name": "data", "devicePath": "/dev/data" }]);
+    }
+    kubectl.apply(claim);
+    kubectl.apply(&pod);
+}
+
+fn use_every_class(kubectl: Kubectl<'_>) {
+    let single = claim("single", "ashlar-single", "ReadWriteOnce");
+    let scratch = claim("scratch", "ashlar-scratch", "ReadWriteOncePod");
+    let mut device = claim("device", "ashlar", "ReadWriteMany");
+    device["spec"]["volumeMode"] = json!("Block");
+    for claim in [single, scratch, device] {
+        mount(kubectl, &claim);
+    }
+    kubectl.finish(ALL_READY);
+}
+
+fn upgrade_with_everything_on(release: &Release<'_>) {
+    install_prerequisites(release.cluster);
+    release.system.apply(&json!({
+        "apiVersion": "v1",
+        "kind": "Secret",
+        "metadata": { "name": "backups", "namespace": release.system.namespace },
+        "stringData": {
+            "AWS_ENDPOINT_URL": format!("http://{S3_ADDRESS}"),
+            "AWS_REGION": "us-east-1",
+            "AWS_ACCESS_KEY_ID": "ashlar",
+            "AWS_SECRET_ACCESS_KEY": S3_SECRET,
+            "key": "correct horse battery staple",
+        },
+    }));
+    release.upgrade(&[
+        // Changes every pod.
+        "logFormat=json",
+        "snapshots.enabled=true",
+        "snapshots.groups.enabled=true",
+        "backups.enabled=true",
+        "backups.secretName=backups",
+        "metadata.dashboard.enabled=true",
+        "metrics.serviceMonitor.enabled=true",
+        "metrics.prometheusRule.enabled=true",
+        "metrics.dashboard.enabled=true",
+        "networkPolicies.enabled=true",
+        "networkPolicies.nodeCIDRs={10.77.0.0/24}",
+    ]);
+}
+
+fn snapshot_and_clone(kubectl: Kubectl<'_>) {
+    let note = |word| {
+        kubectl.exec(
+            "first",
+            &format!("echo {word} | dd of=/data/note conv=fsync"),
+        )
+    };
+    note("before");
+    kubectl.apply(
+        "apiVersion: snapshot.storage.k8s.io/v1
+kind: VolumeSnapshot
+metadata: { name: one }
+spec: { volumeSnapshotClassName: ashlar, source: { persistentVolumeClaimName: first } }",
+    );
+    kubectl.wait_for("volumesnapshot/one", "/status/readyToUse", true);
+    note("after");
+    kubectl.run("label pvc --all group=all");
+    kubectl.apply(
+        "apiVersion: groupsnapshot.storage.k8s.io/v1beta2
+kind: VolumeGroupSnapshot
+metadata: { name: all }
+spec: { volumeGroupSnapshotClassName: ashlar, source: { selector: { matchLabels: { group: all } } } }",
+    );
+    kubectl.wait_for("volumegroupsnapshot/all", "/status/readyToUse", true);
+
+    let mut restored = claim("restored", "ashlar", "ReadWriteOnce");
+    restored["spec"]["resources"]["requests"]["storage"] = json!("3Gi");
+    restored["spec"]["dataSource"] =
+        json!({ "apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "one" });
+    let mut clone = claim("clone", "ashlar", "ReadWriteOnce");
+    clone["spec"]["resources"]["requests"]["storage"] = json!("2Gi");
+    clone["spec"]["dataSource"] = json!({ "kind": "PersistentVolumeClaim", "name": "first" });
+    mount(kubectl, &restored);
+    mount(kubectl, &clone);
+    kubectl.finish(ALL_READY);
+    assert_eq!(kubectl.exec("restored", "cat /data/note"), "before\n");
+    assert_eq!(kubectl.exec("clone", "cat /data/note"), "after\n");
+}
+
+fn modify_and_grow(kubectl: Kubectl<'_>) {
+    kubectl.apply(
+        "apiVersion: storage.k8s.io/v1
+kind: VolumeAttributesClass
+metadata: { name: gold }
+driverName: csi.ashlar.io
+parameters: { readIops: none, writeIops: '5000', writeBandwidth: 400Mi, replicas: '2', placement: local }",
+    );
+    let change = json!({ "spec": {
+        "volumeAttributesClassName": "gold",
+        "resources": { "requests": { "storage": "2Gi" } },
+    } });
+    kubectl.patch("pvc/first", &change);
+    let current_class = "/status/currentVolumeAttributesClassName";
+    kubectl.wait_for("pvc/first", current_class, "gold");
+    // A change to the pod makes kubelet grow the file system before its next periodic sync.
+    kubectl.run("annotate pod first grown=true");
+    kubectl.wait_for("pvc/first", "/status/capacity/storage", "2Gi");
+}
+
+fn use_an_ephemeral_volume(kubectl: Kubectl<'_>) {
+    let template = json!({ "spec": claim("", "ashlar-scratch", "ReadWriteOnce")["spec"] });
+    let mut pod = pod("ephemeral", "");
+    pod["spec"]["volumes"][0] =
+        json!({ "name": "data", "ephemeral": { "volumeClaimTemplate": template } });
+    kubectl.apply(&pod);
+    kubectl.finish(ALL_READY);
+    kubectl.wait_for("pvc/ephemeral-data", "/status/phase", "Bound");
+    kubectl.finish("delete pod ephemeral");
+    wait_until("the deletion of the ephemeral claim", || {
+        kubectl.get("pvc/ephemeral-data").is_null().then_some(())
+    });
+}
+
+fn import_a_volume(release: &Release<'_>) {
+    let kubectl = release.cluster.kubectl();
+    release.ashlar("volume create imported --size 1GiB");
+    kubectl.apply(&release.ashlar("volume pv imported --claim default/imported --reclaim delete"));
+    mount(kubectl, &claim("imported", "", "ReadWriteOnce"));
+    kubectl.finish(ALL_READY);
+    kubectl.wait_for("pvc/imported", "/spec/volumeName", "imported");
+}
+
+fn back_up(release: &Release<'_>) {
+    let cluster = release.cluster;
+    let (data, attributes) = (cluster.path("s3/data"), cluster.path("s3/attributes"));
+    std::fs::create_dir_all(data.join("bucket")).unwrap();
+    std::fs::create_dir_all(&attributes).unwrap();
+    let mut server = cluster.tool("versitygw");
+    server.args(["--port", S3_ADDRESS, "--access", "ashlar"]);
+    server.args(["--secret", S3_SECRET, "posix", "--sidecar"]);
+    server.arg(attributes).arg(data).stdout(Stdio::null());
+    let _server = Background(server.spawn().unwrap());
+    let claim = cluster.kubectl().get("pvc/first");
+    let volume = text(&claim["spec"]["volumeName"]);
+    let repository = "s3://bucket/ashlar --key-file=/etc/ashlar/backup/key";
+    release.ashlar(&format!(
+        "backup create --volume {volume} --to {repository}"
+    ));
+    let backups = release.ashlar(&format!("backup list --from {repository}"));
+    assert!(backups.contains(volume), "{backups}");
+}
