@@ -142,7 +142,8 @@ echo 1 >/proc/sys/net/ipv4/ip_forward
 echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables
 PATH=$tools/bin:$tools/debian/usr/bin:$tools/debian/usr/sbin:/usr/sbin:/usr/bin
 export PATH
-[ -s /var/ssh.key ] || dropbearkey -t ed25519 -f /var/ssh.key >/dev/null
+# dropbear offers RSA even without such a key, and Go's SSH client then picks it.
+[ -s /var/ssh.key ] || dropbearkey -t rsa -f /var/ssh.key >/dev/null
 dropbear -s -r /var/ssh.key -p "10.77.0.10$number:22"
 containerd >>/var/log/containerd.log 2>&1 &
 kube-proxy --kubeconfig=/etc/kubeconfig --hostname-override="$name" --proxy-mode=$proxy_mode --cluster-cidr=10.244.0.0/16 \
