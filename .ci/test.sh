@@ -329,7 +329,10 @@ if [ "$result" = FAILED ]; then
 fi
 until is_there tools; do sleep 1; done
 side_by_side
-if [ "${ASHLAR_LONG:-}" = true ]; then step kubernetes env -u RUSTC_WRAPPER make kubernetes; fi
+if [ "${ASHLAR_LONG:-}" = true ]; then
+    step e2e_node-6.12 env -C tests ASHLAR_NODE_KERNEL=6.12 "$(path_of e2e)" e2e_node:: --test-threads=1
+    step kubernetes env -u RUSTC_WRAPPER make kubernetes
+fi
 # What measures time in parts of a second is alone but for the fuzzers, which take what it leaves. Each target has its minute, whatever else runs: nine
 # at a time take less of the processors than one after the other.
 step fuzz env AT_ONCE=9 .ci/fuzz.sh run-built &

@@ -165,7 +165,11 @@ fn a_volume_becomes_a_device_with_a_file_system_and_goes_again(
     assert!(text.contains("other options"), "{text}");
     node.ok("test $(blockdev --getsize64 /dev/nbd0) = $((1<<30)) && mkfs.ext4 -q /dev/nbd0 && mount /dev/nbd0 /mnt");
     let before = node.metrics(METRICS_PORT);
-    node.ok(&fio(5));
+    // A fixed amount: in a fixed time, a slow node would not reach the reads that verify.
+    node.ok(
+        "cd /mnt && fio --name=v --size=8m --rw=randwrite --bs=4k-64k --direct=1 --numjobs=2 --fsync=32 \
+         --verify=crc32c --verify_fatal=1",
+    );
     check_metrics(&before, &node.metrics(METRICS_PORT));
     let text = node.refused("detach data");
     assert!(text.contains("unmount it first"), "{text}");
@@ -266,7 +270,10 @@ fn an_upgrade_by_hand_over_costs_less_than_a_second() {
     assert_eq!(passed, 3, "each upgrade passed both connections\n{log}");
     let longest = longest_ms(&node);
     println!("three upgrades: longest request {longest:.0} ms");
-    assert!(longest < 1000.0, "{longest} ms\n{log}");
+    // Times under emulation say nothing about the product.
+    if Kernel::selected() == Kernel::UserMode {
+        assert!(longest < 1000.0, "{longest} ms\n{log}");
+    }
     check_clean(&mut node);
     node.json("detach data");
 }
@@ -325,7 +332,12 @@ fn what_a_reboot_leaves_over_is_forgotten_and_nothing_is_opened(
     cluster.ok(&["volume", "publish", "data", "--node", "node-1"]);
     node.ok("echo kept > /mnt/file && sync");
     let records = node.share("state/attachments");
-    let count = || std::fs::read_dir(&records).unwrap().count();
+    // QEMU keeps the attributes of shared files beside them.
+    let count = || {
+        let entries = std::fs::read_dir(&records).unwrap().flatten();
+        let own = entries.filter(|entry| entry.file_name() != ".virtfs_metadata");
+        own.count()
+    };
     assert_eq!(count(), 1);
     let epoch = cluster.json(&["volume", "show", "data"])["epoch"].clone();
     assert!(epoch.is_u64());
@@ -564,6 +576,7 @@ fn a_kernel_without_nbd_says_so_and_loop_devices_work() {
     let cluster = Cluster::up(network.cluster());
     cluster.volume("data", "256MiB", 3);
     let mut node = AttachNode::boot_with(&network, &cluster, 1, "node-1", LOAD_LOOP);
+    node.ok("grep -qw ext4 /proc/filesystems || modprobe ext4");
     // Whoever loads modules by itself finds none.
     node.ok("mount -t tmpfs none /lib/modules");
     let text = node.refused("attach data");
