@@ -148,7 +148,8 @@ mod tests {
             let listener = std::net::TcpListener::bind(address).unwrap();
             let port = listener.local_addr().unwrap().port();
             assert!(is_listening(port));
-            drop(listener);
+            // A close is not enough: a child of another test holds the socket until its exec.
+            rustix::net::shutdown(&listener, rustix::net::Shutdown::Read).unwrap();
             assert!(!is_listening(port));
         }
     }
