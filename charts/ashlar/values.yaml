@@ -211,6 +211,9 @@ csi:
   # The controller may then make pods in the release's namespace: docs/kubernetes.md, "Shared file systems".
   shares:
     enabled: true
+    # How long a new server waits for clients to reclaim their locks, 10 to 180. A later client gets I/O errors on
+    # locked files. The wait ends when all are back; until then no file can be opened.
+    graceSeconds: 60
     # Of each server.
     resources:
       requests:

@@ -41,6 +41,7 @@ spec:
         - --node=$(NODE_NAME)
         - --nbd-socket={{ .Values.nbdClient.runDir }}/nbd.sock
         - --listen={{ include "ashlar.any" . }}:2050
+        - --grace-seconds={{ .Values.csi.shares.graceSeconds | default 60 }}
       securityContext:
         # Block devices, mounts, and the kernel's NFS server.
         privileged: true

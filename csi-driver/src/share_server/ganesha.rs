@@ -5,10 +5,11 @@
 
 use std::net::Ipv4Addr;
 use std::path::Path;
+use std::time::Duration;
 
 use super::children::{Children, Ended};
 use super::relay::Relay;
-use super::{GRACE, Layout, NFS_PORT};
+use super::{CLIENT_LEASE, Layout, NFS_PORT};
 use crate::errors::{Error, Result};
 use crate::mounter::{self, blocking};
 
@@ -24,9 +25,15 @@ pub struct Ganesha {
 
 impl Ganesha {
     /// Serves the files of a layout under the name `name`; `work` is a directory for its own files.
-    pub async fn start(&mut self, name: &str, layout: &Layout, work: &Path) -> Result<()> {
+    pub async fn start(
+        &mut self,
+        name: &str,
+        layout: &Layout,
+        work: &Path,
+        grace: Duration,
+    ) -> Result<()> {
         let configuration = work.join("ganesha.conf");
-        let text = configure(name, layout);
+        let text = configure(name, layout, grace);
         let (path, state) = (configuration.clone(), layout.state.join("ganesha"));
         blocking(move || {
             mounter::make_directory(&state)?;
@@ -71,13 +78,13 @@ impl Ganesha {
     }
 }
 
-fn configure(name: &str, layout: &Layout) -> String {
-    let seconds = GRACE.as_secs();
+fn configure(name: &str, layout: &Layout, grace: Duration) -> String {
+    let (lease, grace) = (CLIENT_LEASE.as_secs(), grace.as_secs());
     let (files, state) = (layout.files.display(), layout.state.display());
     format!(
         "NFS_CORE_PARAM {{ Protocols = 4; Bind_Addr = 127.0.0.1; NFS_Port = {LOCAL_PORT}; \
          Enable_NLM = false; Enable_RQUOTA = false; Enable_UDP = false; }}\n\
-         NFSv4 {{ Minor_Versions = 1, 2; Lease_Lifetime = {seconds}; Grace_Period = {seconds}; Only_Numeric_Owners = true; \
+         NFSv4 {{ Minor_Versions = 1, 2; Lease_Lifetime = {lease}; Grace_Period = {grace}; Only_Numeric_Owners = true; \
          RecoveryBackend = fs; RecoveryRoot = \"{state}/ganesha\"; Server_Scope = \"{name}\"; Server_Owner = \"{name}\"; }}\n\
          EXPORT {{ Export_Id = 1; Path = \"{files}\"; Pseudo = \"/\"; Protocols = 4; Transports = TCP; Access_Type = RW; \
          Squash = No_Root_Squash; SecType = sys; FSAL {{ Name = VFS; fsid_type = uuid; }} }}\n"

@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use rustix::mount::MountFlags;
 
 use super::children::{Children, Ended};
-use super::{GRACE, Layout, NFS_PORT};
+use super::{CLIENT_LEASE, Layout, NFS_PORT};
 use crate::errors::{Error, Result};
 use crate::mounter::{self, blocking, run_ok};
 
@@ -94,7 +94,7 @@ impl Kernel {
     }
 
     /// Serves the files of a layout.
-    pub async fn start(&mut self, layout: &Layout) -> Result<()> {
+    pub async fn start(&mut self, layout: &Layout, grace: Duration) -> Result<()> {
         let storage = layout.state.join("nfsdcld");
         let directory = storage.clone();
         blocking(move || mounter::make_directory(&directory)).await?;
@@ -103,7 +103,8 @@ impl Kernel {
         let export = format!("*:{}", layout.files.display());
         run_ok("exportfs", &["-i", "-o", EXPORT, &export], PROGRAM_TIMEOUT).await?;
         self.children.wait_open("inotify").await?;
-        blocking(|| {
+        blocking(move || {
+            control("nfsv4gracetime", &format!("{}\n", grace.as_secs()))?;
             control("portlist", &format!("tcp {NFS_PORT}\n"))?;
             control("threads", THREADS)
         })
@@ -148,7 +149,6 @@ fn configure(work: &Path) -> Result<()> {
     std::fs::write(&own, text).map_err(|e| Error::system(format!("write {}", own.display()), e))?;
     mounter::bind(&own, Path::new(CONFIGURATION), false)?;
     control("versions", VERSIONS)?;
-    let seconds = format!("{}\n", GRACE.as_secs());
-    control("nfsv4leasetime", &seconds)?;
-    control("nfsv4gracetime", &seconds)
+    let seconds = format!("{}\n", CLIENT_LEASE.as_secs());
+    control("nfsv4leasetime", &seconds)
 }

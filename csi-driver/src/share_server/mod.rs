@@ -34,6 +34,5 @@ pub use options::{COMMAND, main};
 
 /// Where NFS is served.
 pub const NFS_PORT: u16 = 2049;
-/// A client's lease, and the time that a new server gives the clients of the one before to claim what they had. Less than 10 s the kernel
-/// does not take.
-const GRACE: Duration = Duration::from_secs(10);
+/// An NFS client that is silent for this long may lose its locks. It is the least that nfsd accepts.
+const CLIENT_LEASE: Duration = Duration::from_secs(10);

@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::path::Path;
+use std::time::Duration;
 
 use ashlar_proto::rpc::share as pb;
 use clap::ValueEnum;
@@ -70,10 +71,16 @@ impl NfsServer {
     }
 
     /// Serves the files of a layout, under a name that no other share has.
-    pub async fn start(&mut self, name: &str, layout: &Layout, work: &Path) -> Result<()> {
+    pub async fn start(
+        &mut self,
+        name: &str,
+        layout: &Layout,
+        work: &Path,
+        grace: Duration,
+    ) -> Result<()> {
         match self {
-            Self::Kernel(server) => server.start(layout).await,
-            Self::Ganesha(server) => server.start(name, layout, work).await,
+            Self::Kernel(server) => server.start(layout, grace).await,
+            Self::Ganesha(server) => server.start(name, layout, work, grace).await,
         }
     }
 

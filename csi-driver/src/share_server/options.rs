@@ -73,6 +73,10 @@ pub struct Arguments {
     /// A directory that exists, for the server's mounts and working files. Nothing stays in it.
     #[arg(long, value_name = "DIR", default_value = "/var/lib/nfs")]
     pub state: PathBuf,
+    /// Wait this long for the previous server's clients to reclaim their locks. The wait ends when all
+    /// have. Behind a Kubernetes Service, add the time that an endpoint takes to reach every node.
+    #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u64).range(10..=180))]
+    pub grace_seconds: u64,
     /// Only ask the server that listens there whether it serves; fails if not. For the pod's probes.
     #[arg(long)]
     pub probe: bool,
@@ -162,6 +166,7 @@ mod tests {
         assert_eq!(arguments.server, Choice::Ganesha);
         assert!(parse("share-server --probe").unwrap().probe);
         assert!(parse("share-server").is_err());
+        assert!(parse("share-server --probe --grace-seconds 9").is_err());
         assert!(server_name(arguments.volume.unwrap()).ends_with(id));
     }
 }

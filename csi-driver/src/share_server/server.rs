@@ -19,7 +19,7 @@ use super::guard::{self, Lost};
 use super::nfs::NfsServer;
 use super::options::Arguments;
 use super::service::{self, Mounted, Phase, ShareService};
-use super::{Claim, GRACE, layout, silence};
+use super::{Claim, layout, silence};
 use crate::attach::Attacher;
 use crate::errors::{Error, Result};
 use crate::metadata::Metadata;
@@ -166,6 +166,7 @@ impl Server {
         // Before the volume: a predecessor's nfsd would still hold its file system.
         let mut nfs = NfsServer::choose(self.arguments.server).await?;
         let flavour = nfs.flavour();
+        let grace = Duration::from_secs(self.arguments.grace_seconds);
         // Clients wait: what can be done meanwhile is.
         let work = self.arguments.state.clone();
         let (mounted, prepared) = tokio::join!(self.mount(), nfs.prepare(&work));
@@ -176,13 +177,13 @@ impl Server {
         let root = served.path.clone();
         let layout = blocking(move || layout::prepare(&root)).await?;
         if let Some(nfs) = &mut self.nfs {
-            nfs.start(&self.name, &layout, &self.arguments.state)
+            nfs.start(&self.name, &layout, &self.arguments.state, grace)
                 .await?;
         }
         let mounted = Mounted {
             freezer: Freezer::new(served.path.clone()),
             served: served.clone(),
-            grace_until: Instant::now() + GRACE,
+            grace_until: Instant::now() + grace,
         };
         self.phase
             .send_replace(Phase::Serving(flavour, Arc::new(mounted)));

@@ -1,12 +1,18 @@
 //! The node of the NFS servers loses power. Clients of nfsd and of Ganesha see no error, and keep
 //! their open files, their locks and all fsynced data.
 
+use std::time::Duration;
+
 use serde_json::json;
 
 use crate::cluster::{DISKLESS_WORKER, STORAGE_WORKER};
 use crate::kubectl::name;
+use crate::process::wait_until;
 use crate::release::Release;
 use crate::workload::{Writer, claim, pinned, pod};
+
+/// How late the clients' node learns of the new servers, as in a large cluster. More than a lease.
+const PROXY_LAG: Duration = Duration::from_secs(15);
 
 pub fn run(release: &Release<'_>) {
     let (cluster, kubectl) = (release.cluster, release.cluster.kubectl());
@@ -31,12 +37,19 @@ pub fn run(release: &Release<'_>) {
     let both_servers_run = "pgrep -x nfsd && pgrep -x ganesha.nfsd";
     cluster.on(STORAGE_WORKER, both_servers_run);
 
+    cluster.on(DISKLESS_WORKER, "pkill -STOP -x kube-proxy");
     cluster.power_off(STORAGE_WORKER);
+    wait_until("both new servers", || {
+        let script = format!("{both_servers_run} && echo both; true");
+        let output = cluster.on(DISKLESS_WORKER, &script);
+        output.contains("both").then_some(())
+    });
+    std::thread::sleep(PROXY_LAG);
+    cluster.on(DISKLESS_WORKER, "pkill -CONT -x kube-proxy");
     for writer in &writers {
         let pause = writer.wait_progress(DISKLESS_WORKER, 10).longest_write;
         println!("  {}: writes paused for {pause:.1?}", writer.name);
     }
-    cluster.on(DISKLESS_WORKER, both_servers_run);
 
     cluster.power_on(STORAGE_WORKER);
     release.wait_healthy();
