@@ -233,7 +233,7 @@ fn fio_on_ext4_waits_while_the_process_is_killed_and_started_again(
 ) {
     mount(cluster, node, "1GiB");
     let before = node.attachment("data");
-    let run = node.background(&fio(120));
+    let run = node.background(&fio(900));
     for away in ["0", "2"] {
         wait_busy(node);
         node.ok(&format!("kill -9 $(cat /share/nbd.pid); sleep {away}"));
@@ -259,7 +259,7 @@ fn an_upgrade_by_hand_over_costs_less_than_a_second() {
     let cluster = Cluster::up(network.cluster());
     let mut node = AttachNode::boot(&network, &cluster, 1, "node-1");
     mount(&cluster, &mut node, "1GiB");
-    let run = node.background(&fio(120));
+    let run = node.background(&fio(900));
     for _ in 0..3 {
         wait_busy(&mut node);
         upgrade(&mut node);
@@ -283,7 +283,7 @@ fn a_process_that_ends_in_order_leaves_its_devices_waiting(
     node: &mut AttachNode,
 ) {
     mount(cluster, node, "1GiB");
-    let run = node.background(&fio(120));
+    let run = node.background(&fio(900));
     wait_busy(node);
     node.ok("kill $(cat /share/nbd.pid); while kill -0 $(cat /share/nbd.pid) 2>/dev/null; do sleep 0.05; done; sleep 1");
     // The volume stays held: nobody else gets it meanwhile.
@@ -306,7 +306,7 @@ fn a_device_grows_with_its_volume_under_a_mounted_file_system(
     node: &mut AttachNode,
 ) {
     mount(cluster, node, "256MiB");
-    let run = node.background(&fio(120));
+    let run = node.background(&fio(900));
     wait_busy(node);
     cluster.ok(&["volume", "resize", "data", "512MiB"]);
     let grown = node.json("resize data");
