@@ -188,7 +188,7 @@ fn replicas_lie_in_different_domains() {
     ] {
         let (state, spec) = cluster(6, 2, level);
         let groups = place(&state, &Fake::default(), &wish(&spec, 700 * GIB)).unwrap();
-        assert_eq!(groups.len(), 11);
+        assert_eq!(groups.len(), 14, "each takes half of a disk");
         for group in groups {
             let domains: BTreeSet<_> = group.iter().map(|d| state.domain_of(level, *d)).collect();
             assert_eq!(domains.len(), 3);
@@ -199,7 +199,7 @@ fn replicas_lie_in_different_domains() {
 #[test]
 fn groups_spread_evenly() {
     let (state, spec) = cluster(6, 2, FailureDomain::Node);
-    let groups = place(&state, &Fake::default(), &wish(&spec, 12 * 64 * GIB)).unwrap();
+    let groups = place(&state, &Fake::default(), &wish(&spec, 12 * 50 * GIB)).unwrap();
     let mut count = BTreeMap::<DiskId, u32>::new();
     groups
         .iter()

@@ -304,6 +304,40 @@ fn open(volume: &pb::Volume, client: u8) -> pb::OpenVolumeRequest {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_heartbeat_through_a_follower_revives_only_its_node() {
+    let cluster = Cluster::start(3).await;
+    cluster.populate().await;
+    let follower = cluster.follower().await;
+    let alive = || async {
+        let listed = cluster
+            .client(follower)
+            .list_nodes(pb::ListNodesRequest {})
+            .await
+            .ok()?;
+        let alive = listed
+            .into_inner()
+            .nodes
+            .into_iter()
+            .filter(|node| node.alive);
+        Some(alive.map(|node| node.node_id[0]).collect::<Vec<_>>())
+    };
+    cluster.keep_alive([]);
+    eventually("all nodes time out", || async {
+        alive().await?.is_empty().then_some(())
+    })
+    .await;
+    eventually("node 1 is alive", || async {
+        cluster
+            .client(follower)
+            .heartbeat(heartbeat(1, Vec::new()))
+            .await
+            .ok()?;
+        (alive().await? == [1]).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_forwards_mutations_reads_and_heartbeats() {
     let cluster = Cluster::start(3).await;
     cluster.populate().await;

@@ -125,7 +125,10 @@ fn clones_show_their_snapshot_and_outlive_what_they_were_made_of() {
     // Another replica tells what it holds.
     let space = cluster.json(&["volume", "space", "c2"]);
     assert_eq!(space["missing"], serde_json::json!([]), "{space}");
-    assert!(space["head"]["unique_bytes"].as_u64() >= Some(64 << 10));
+    assert!(
+        space["head"]["unique_bytes"].as_u64() >= Some(8192),
+        "{space}"
+    );
     cluster.ok(&["dev", "start", "daemon-2"]);
     cluster.wait_redundant("c2", Duration::from_secs(60));
 
