@@ -7,8 +7,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use ashlar_proto::ids::{ClientId, Epoch, SnapshotId};
+use ashlar_proto::layers::REPORT_TIME;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
@@ -21,11 +23,23 @@ pub struct PendingSnapshots {
     reports: Mutex<BTreeMap<SnapshotId, Option<Reporter>>>,
     reported: Notify,
     gc_hint: Notify,
+    /// Lifts the time limit for reports, so that a test does not depend on the machine's speed.
+    #[cfg(test)]
+    pub(crate) patient: std::sync::atomic::AtomicBool,
 }
 
 impl PendingSnapshots {
     fn reports(&self) -> MutexGuard<'_, BTreeMap<SnapshotId, Option<Reporter>>> {
         self.reports.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// How long primaries have to report.
+    pub fn report_time(&self) -> Duration {
+        #[cfg(test)]
+        if self.patient.load(std::sync::atomic::Ordering::Relaxed) {
+            return 60 * REPORT_TIME;
+        }
+        REPORT_TIME
     }
 
     /// Completes at the first report after this call.

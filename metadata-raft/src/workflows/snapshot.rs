@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use ashlar_platform::clock::{self, Time};
 use ashlar_proto::ids::{SnapshotId, VolumeId};
-use ashlar_proto::layers::REPORT_TIME;
 use tokio::sync::broadcast;
 use tonic::{Code, Status};
 
@@ -167,13 +166,14 @@ pub(crate) async fn await_held(
     began: Time,
     mut changes: broadcast::Receiver<Changes>,
 ) -> Result<Vec<CommitSnapshot>, String> {
+    let report_time = cx.leader.snapshots.report_time();
     loop {
         let reported = cx.leader.snapshots.next_report();
         tokio::pin!(reported);
         reported.as_mut().enable();
         let progress = hold_progress(cx, ids);
         let passed = clock::now().since(began);
-        let in_time = passed < REPORT_TIME;
+        let in_time = passed < report_time;
         match progress {
             Progress::Held(commits) if in_time => return Ok(commits),
             Progress::Held(_) => {
@@ -200,7 +200,7 @@ pub(crate) async fn await_held(
                     return Err("this member is stopping; try again".to_owned());
                 }
             }
-            () = tokio::time::sleep(REPORT_TIME.saturating_sub(passed)) => {}
+            () = tokio::time::sleep(report_time.saturating_sub(passed)) => {}
         }
     }
 }

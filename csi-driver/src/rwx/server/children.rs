@@ -156,10 +156,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_program_is_ready_when_it_has_its_file_open() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let path = file.path().to_str().unwrap();
+        // Closed, because a child has its parent's files until its exec has finished.
+        let file = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+        let path = file.to_str().unwrap();
         let mut children = Children::default();
-        let script = format!("exec 5<{path}; sleep 100");
+        let script = format!("exec 5<{path}; exec sleep 100");
         children.start("sh", &["-c", &script]).unwrap();
         children.wait_open(path).await.unwrap();
         children.kill().await;

@@ -141,6 +141,17 @@ impl Cluster {
         running.member.context.leader.liveness().scripted.expected = true;
         self.members.insert(i, running);
         self.keep_alive(1..=9);
+        self.await_slow_holders(true);
+    }
+
+    /// Chooses whether snapshots wait for their primaries beyond the usual limit.
+    fn await_slow_holders(&self, patient: bool) {
+        for running in self.members.values() {
+            let snapshots = &running.member.context.leader.snapshots;
+            snapshots
+                .patient
+                .store(patient, std::sync::atomic::Ordering::Relaxed);
+        }
     }
 
     /// Keeps these nodes alive without heartbeats. All others time out.

@@ -211,13 +211,7 @@ async fn writes_held_too_late_take_no_snapshot() {
     let mut client = cluster.client(cluster.leader().await);
     let late = opened(&mut client, "late", 1).await;
     let idle = create(&mut client, "idle").await.unwrap();
-    hold(
-        client.clone(),
-        &late,
-        1,
-        late.epoch,
-        Duration::from_millis(1300),
-    );
+    cluster.await_slow_holders(false);
     let ask = take(vec![item(&late, "a"), item(&idle, "b")], "g");
     let refused = create_snapshots(&mut client, ask.clone())
         .await
@@ -242,6 +236,7 @@ async fn writes_held_too_late_take_no_snapshot() {
         let refused = client.report_held(report).await.unwrap_err();
         assert_eq!(refused.code(), Code::FailedPrecondition);
     }
+    cluster.await_slow_holders(true);
     // An open meanwhile cancels it: a timeout would give another message.
     let mut second = client.clone();
     let (refused, _) = tokio::join!(create_snapshots(&mut second, ask), async {

@@ -144,8 +144,10 @@ async fn a_good_copy_of_a_volume_in_use_goes_while_its_writes_are_held() {
         replicas: Some(2),
         ..modify(&volume)
     };
+    cluster.await_slow_holders(false);
     let refused = client.modify_volume(fewer.clone()).await.unwrap_err();
     assert_eq!(refused.code(), Code::Aborted, "nobody answers: {refused}");
+    cluster.await_slow_holders(true);
     let epoch = volume.epoch;
     snapshots::hold(client.clone(), &volume, 1, epoch, Duration::ZERO);
     for _ in 0..2 {
