@@ -29,6 +29,7 @@ pub mod sim;
 #[cfg(feature = "telemetry")]
 pub mod telemetry;
 pub mod testing;
+pub mod ublk;
 
 #[doc(hidden)]
 pub use compat::*;
