@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 
 use super::control::attachment::CloseHook;
 use super::control::{Control, Open};
-use super::messages::{Endpoint, PassedSocket, Released, ToWorker};
+use super::messages::{Endpoint, PassedSocket, Released, ToWorker, UblkEvent};
 use super::metadata::{BadAddress, Members};
 use super::snapshot::{Unreadable, view_snapshot};
 use super::spec::OpenSpec;
@@ -266,6 +266,21 @@ impl HostedVolume {
     pub async fn adopt(&self, sockets: Vec<PassedSocket>) {
         let index = self.index;
         self.worker.send(ToWorker::Adopt { index, sockets }).await;
+    }
+
+    /// Adopts or drops a ublk queue, which counts as one connection.
+    pub(crate) async fn ublk(&self, event: UblkEvent) {
+        let index = self.index;
+        self.worker.send(ToWorker::Ublk { index, event }).await;
+    }
+
+    /// The `notify` function for a ublk queue of this volume.
+    pub(crate) fn ublk_notifier(&self) -> impl Fn() + Send + use<> {
+        let (index, worker) = (self.index, self.worker.clone());
+        move || {
+            let event = UblkEvent::Ready;
+            worker.blocking_send(ToWorker::Ublk { index, event });
+        }
     }
 
     /// A request of this process to the volume; `None` if the volume ended before it was answered.

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 
+use ashlar_platform::ublk::Queue;
 use ashlar_proto::ids::{ClusterId, DiskId, Epoch, VolumeId};
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -81,6 +82,16 @@ pub struct Divide {
     pub asked: oneshot::Sender<bool>,
 }
 
+/// An event of a volume's ublk queue.
+pub enum UblkEvent {
+    /// Serve this queue. The volume must be open.
+    Adopt(Queue),
+    /// The queue has new requests, or has ended.
+    Ready,
+    /// Drop the queue without completing its requests.
+    Drop,
+}
+
 /// To a worker.
 pub enum ToWorker {
     /// Serve a volume.
@@ -153,6 +164,13 @@ pub enum ToWorker {
     },
     /// Drain requests, drop NBD connections, close the volumes; the worker ends when all have stopped.
     Shutdown,
+    /// See [`UblkEvent`].
+    Ublk {
+        /// The volume.
+        index: usize,
+        /// The event.
+        event: UblkEvent,
+    },
 }
 
 /// From a worker.

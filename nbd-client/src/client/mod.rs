@@ -5,7 +5,7 @@
 //! - `host`: the API that opens and closes the volumes of a process.
 //! - `control`: the tokio task that talks to the metadata cluster for the workers.
 //! - `worker`: a reactor thread with its volumes and its connections to disks.
-//! - `export`: one volume on a worker, with its NBD connections, backpressure and QoS.
+//! - `export`: one volume on a worker, with its NBD connections, ublk queue, backpressure and QoS.
 //! - The remaining files define shared types and the metadata client.
 //!
 //! Invariants:
@@ -35,7 +35,8 @@ pub use self::data_loss_marker::DataLossMarker;
 pub use self::engine_trait::VolumeEngine;
 pub use self::host::{Host, HostConfig, HostError, HostThreads, HostedVolume};
 pub use self::messages::{
-    AskReply, Divide, Endpoint, FromWorker, PassedSocket, Released, ToWorker, VolumeSetup,
+    AskReply, Divide, Endpoint, FromWorker, PassedSocket, Released, ToWorker, UblkEvent,
+    VolumeSetup,
 };
 pub use self::metadata::{BadAddress, Members, is_about_the_member};
 pub use self::snapshot::Unreadable;

@@ -26,6 +26,8 @@ pub enum Device {
     Nbd,
     /// Use nbdfuse and a loop device, for kernels without NBD.
     Loop,
+    /// Use ublk, which needs Linux 6.12.
+    Ublk,
 }
 
 /// Where the service is, and how to show what it says.
@@ -130,6 +132,7 @@ pub async fn run(command: Command) -> anyhow::Result<()> {
             let kind = match device {
                 Device::Nbd => pb::DeviceKind::Nbd,
                 Device::Loop => pb::DeviceKind::Loop,
+                Device::Ublk => pb::DeviceKind::Ublk,
             };
             let request = pb::AttachRequest {
                 volume,
@@ -143,7 +146,8 @@ pub async fn run(command: Command) -> anyhow::Result<()> {
                 share,
                 trust_suspects,
             };
-            let made = answer(connect(&common).await?.attach(request).await)?;
+            let response = connect(&common).await?.attach(request).await;
+            let made = answer(response.map_err(super::explain_attach_error))?;
             if common.output == Output::Table {
                 println!("{}", made.device);
                 match made.has_data {

@@ -44,6 +44,16 @@ pub enum NodeError {
     Bug(String),
 }
 
+/// Explains why a release without ublk rejected an attach request. Other errors pass unchanged.
+pub fn explain_attach_error(status: Status) -> Status {
+    if status.code() != Code::InvalidArgument || status.message() != "kind: is unknown" {
+        return status;
+    }
+    Status::failed_precondition(
+        "nbd-client on this node is too old for ublk; upgrade it, or use NBD",
+    )
+}
+
 impl From<LoopError> for NodeError {
     fn from(error: LoopError) -> Self {
         let text = error.to_string();
@@ -63,7 +73,11 @@ impl From<NodeError> for Status {
             NodeError::Pending(_) => Code::Aborted,
             NodeError::Precondition(_)
             | NodeError::Device(
-                DeviceError::NotOurs { .. } | DeviceError::Netlink(NetlinkError::NoNbd),
+                DeviceError::NotOurs { .. }
+                | DeviceError::Netlink(NetlinkError::NoNbd)
+                | DeviceError::NoUblk(_)
+                | DeviceError::UblkGone { .. }
+                | DeviceError::UblkFixedSize { .. },
             ) => Code::FailedPrecondition,
             NodeError::Exhausted(_) => Code::ResourceExhausted,
             NodeError::Unavailable(_) => Code::Unavailable,

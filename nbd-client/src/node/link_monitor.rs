@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use super::attachment::record::Kind;
 use super::attachment::table::Attachments;
 use super::device;
 use super::device::netlink::{Nbd, NetlinkError};
@@ -42,7 +43,9 @@ fn report_dead_links(attachments: &Attachments) -> Result<Infallible, NetlinkErr
         let index = listener.next_dead()?;
         DEAD_CONNECTIONS.counter_of(&[]).increment(1);
         let all = attachments.list(None);
-        let volume = all.iter().find(|a| a.record.index == Some(index));
+        let volume = all
+            .iter()
+            .find(|a| a.record.kind == Kind::Nbd && a.record.index == Some(index));
         if let Some(volume) = volume.map(|a| &a.record.volume) {
             let device = device::path(index);
             tracing::warn!(volume, device = %device.display(), "a connection is dead");

@@ -6,11 +6,11 @@
 //! - `service`: the gRPC API. `link_monitor`: logging of dead connections.
 //! - `restart`: handover, crash recovery, shutdown and standby.
 //! - `attachment`: the attachment table, its operations and its supervisors.
-//! - `device`: kernel NBD and loop devices.
+//! - `device`: kernel NBD, ublk and loop devices.
 //!
 //! Invariants:
-//! - An exit of this process causes no I/O error on an NBD device. Connections are dropped, and the
-//!   device waits.
+//! - An exit of this process causes no I/O error on an NBD or ublk device. Connections are dropped,
+//!   and the device waits.
 //! - If another client may have written the volume since, its device is never served again. It is
 //!   disconnected, and its users get I/O errors.
 //! - This folder is control plane only. Data flows through the workers of `client`.
@@ -29,7 +29,7 @@ mod service;
 mod test_host;
 
 pub use self::attachment::table::Attachments;
-pub use self::error::NodeError;
+pub use self::error::{NodeError, explain_attach_error};
 pub use self::run::{NodeConfig, RunError, run};
 
 // Released paths of modules that have moved.

@@ -62,6 +62,7 @@ impl NodeAttach for Service {
         let kind = match pb::DeviceKind::try_from(request.kind) {
             Ok(pb::DeviceKind::Unspecified | pb::DeviceKind::Nbd) => Kind::Nbd,
             Ok(pb::DeviceKind::Loop) => Kind::Loop,
+            Ok(pb::DeviceKind::Ublk) => Kind::Ublk,
             Err(_) => {
                 let why = "is unknown".to_owned();
                 return Err(NodeError::Invalid { field: "kind", why }.into());
@@ -166,6 +167,10 @@ fn message(a: &Attachment) -> pb::Attachment {
     let index = record.index.filter(|_| path.is_some());
     let (kind, size) = match record.kind {
         Kind::Nbd => (pb::DeviceKind::Nbd, index.and_then(device::size_bytes)),
+        Kind::Ublk => (
+            pb::DeviceKind::Ublk,
+            index.and_then(device::ublk::size_bytes),
+        ),
         Kind::Loop => (
             pb::DeviceKind::Loop,
             index.and_then(device::loop_size_bytes),

@@ -23,6 +23,7 @@ use tokio::sync::oneshot;
 
 use super::Export;
 use super::connection::Splitting;
+use super::requests::Origin;
 use crate::client::messages::{Endpoint, PassedSocket, Released};
 
 /// A connection in which something lay for so long may have been given up. It is far less than a client's patience.
@@ -70,6 +71,7 @@ impl Export {
 
     pub(super) fn finish_release(&mut self) {
         if self.peers.is_empty()
+            && self.ublk.is_none()
             && self.requests.len() == 0
             && let Some(release) = self.release.take()
         {
@@ -85,7 +87,7 @@ impl Export {
     /// A connection is gone.
     pub fn closed(&mut self, conn: ConnId) {
         self.waiting.retain(|c| *c != conn);
-        self.forget_waiting(conn);
+        self.forget_waiting(Origin::Nbd(conn));
         if let Some(peer) = self.peers.remove(&conn) {
             let begun = [peer.writing, peer.splitting.map(|s| s.slot())];
             let let_go = peer.let_go.iter().map(|(slot, _)| *slot);
@@ -139,6 +141,7 @@ impl Export {
     }
 
     pub(super) fn drop_all(&mut self, reactor: &mut Reactor) {
+        self.drop_ublk();
         let conns: Vec<ConnId> = self.peers.keys().chain(&self.waiting).copied().collect();
         for conn in conns {
             self.drop_peer(conn, reactor);
@@ -195,7 +198,7 @@ impl Export {
 
     /// While shutting down: whether the engine is now to be closed (true once).
     pub fn wants_close(&mut self) -> bool {
-        let ready = self.draining.is_some() && self.peers.is_empty() && !self.close_asked;
+        let ready = self.draining.is_some() && self.peer_count() == 0 && !self.close_asked;
         self.close_asked |= ready;
         ready
     }

@@ -221,7 +221,7 @@ impl NbdConnection {
 }
 
 /// Zero bytes that take no memory.
-fn zeroes(length: usize) -> Payload {
+pub(super) fn zeroes(length: usize) -> Payload {
     let mut left = length;
     let mut payload = Payload::new();
     while left > 0 {

@@ -1,4 +1,4 @@
-//! An NBD export: the engine, listener and client connections of one volume on a worker.
+//! An export: the engine, listener, NBD connections and ublk queue of one volume on a worker.
 //!
 //! Invariants:
 //! - A connection is read only while the engine and `memory` accept requests, it has fewer than
@@ -20,6 +20,7 @@ mod qos;
 mod requests;
 mod throttle;
 mod tls;
+mod ublk;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -36,7 +37,8 @@ use self::connection::{NbdConnection, Work};
 use self::memory::{Memory, OWN_REPLY_BYTES};
 use self::partition::Partitions;
 use self::qos::Limiter;
-use self::requests::{Finished, Kind, Requests};
+use self::requests::{Finished, Kind, Origin, Requests};
+use self::ublk::UblkQueue;
 use super::data_loss_marker::DataLossMarker;
 use super::engine_trait::VolumeEngine;
 use super::messages::{AskReply, Endpoint, VolumeSetup};
@@ -82,6 +84,9 @@ pub(super) struct Export {
     /// Clients that connected before the volume was open.
     waiting: VecDeque<ConnId>,
     peers: BTreeMap<ConnId, NbdConnection>,
+    ublk: Option<UblkQueue>,
+    /// Counts the adopted ublk queues.
+    ublk_generation: u32,
     stalled: VecDeque<ConnId>,
     /// Connections that go on in the next turn.
     postponed: Vec<ConnId>,
@@ -134,6 +139,8 @@ impl Export {
             memory: Memory::default(),
             waiting: VecDeque::new(),
             peers: BTreeMap::new(),
+            ublk: None,
+            ublk_generation: 0,
             stalled: VecDeque::new(),
             postponed: Vec::new(),
             gathers: None,
@@ -178,7 +185,12 @@ impl Export {
     }
 
     pub fn peer_count(&self) -> usize {
-        self.peers.len() + self.waiting.len()
+        self.peers.len() + self.waiting.len() + usize::from(self.ublk.is_some())
+    }
+
+    /// Whether a close or a release is in progress.
+    fn is_ending(&self) -> bool {
+        self.draining.is_some() || self.release.is_some()
     }
 
     /// When this volume needs to be looked at without an event.
@@ -264,10 +276,7 @@ impl Export {
 
     /// Whether [`Self::adopt`] may be called.
     pub fn may_adopt(&self) -> bool {
-        self.serving
-            && self.draining.is_none()
-            && self.release.is_none()
-            && self.peer_count() < PEERS_MAX
+        self.serving && !self.is_ending() && self.peer_count() < PEERS_MAX
     }
 
     /// A request of this process itself.
@@ -437,6 +446,7 @@ impl Export {
             self.drop_given_up(now, reactor);
             self.let_through(now);
         }
+        self.pump_ublk(now);
         let mut progress = false;
         for _ in 0..self.stalled.len() {
             if !self.memory.accepts(self.engine.as_ref()) {
@@ -467,38 +477,21 @@ impl Export {
             return;
         };
         self.asked_for = true;
-        let kind = match &command {
-            Command::Read { offset, length } => Kind::Read {
-                offset: *offset,
-                length: *length,
-            },
-            Command::BlockStatus { length, one, .. } => Kind::Status {
-                length: *length,
-                one: *one,
-            },
-            Command::Flush => Kind::Flush,
-            Command::Trim { .. } | Command::WriteZeroes { .. } => Kind::Discard,
-            Command::Write { .. } => Kind::Write,
-        };
+        let (origin, kind) = (Origin::Nbd(conn), Kind::of(&command));
         let first = !matches!(command, Command::Write { first: false, .. });
         let slot = match peer.writing {
             Some(slot) if !first => slot,
             _ => {
                 peer.in_flight += 1;
-                self.requests.begin(now, conn, cookie, style, kind)
+                self.requests.begin(now, origin, cookie, style, kind)
             }
         };
         if let Command::Write { last, .. } = &command {
             peer.writing = (!last).then_some(slot);
         }
-        let mut work = Work::of(command, slot);
-        if let Some(limiter) = &mut self.limiter {
-            match limiter.admit(now, (conn, slot), first, work) {
-                Some(passed) => work = passed,
-                None => return,
-            }
+        if let Some(work) = self.throttle(now, (origin, slot), first, Work::of(command, slot)) {
+            self.go_on(now, conn, slot, work);
         }
-        self.go_on(now, conn, slot, work);
     }
 
     /// No limit holds this up.
@@ -537,6 +530,9 @@ impl Export {
             let _ = asker.send(result);
             return;
         }
+        if let Some(origin @ Origin::Ublk(_)) = self.requests.origin_of(tag) {
+            return self.reply_ublk(now, origin, tag, result);
+        }
         let conn = self.requests.connection_of(tag);
         let mut peer = conn.and_then(|conn| self.peers.get_mut(&conn));
         let protocol = peer.as_mut().map(|p| &mut p.protocol);
@@ -556,6 +552,7 @@ impl Export {
 
     /// Hands replies to the reactor, and ends connections that have nothing left to do.
     pub fn flush(&mut self, reactor: &mut Reactor) {
+        self.flush_ublk();
         while let Some(conn) = self.dirty.pop() {
             let Some(peer) = self.peers.get_mut(&conn) else {
                 continue;

@@ -1,4 +1,4 @@
-//! QoS limits applied to NBD requests.
+//! QoS limits applied to NBD and ublk requests.
 //!
 //! Invariants:
 //! - A volume without limits has no limiter.
@@ -17,6 +17,7 @@ use ashlar_proto::wire::{Payload, payload_len};
 
 use super::Export;
 use super::connection::{Splitting, Work};
+use super::requests::Origin;
 use super::throttle::{Cost, Direction, Passed, Throttle};
 use crate::client::stats::Histogram;
 use crate::engine::ClientOp;
@@ -28,7 +29,7 @@ const PART_MAX: usize = 128 * 1024;
 /// What waits.
 #[derive(Debug)]
 pub(super) struct Held {
-    conn: ConnId,
+    origin: Origin,
     slot: u32,
     work: Work,
 }
@@ -39,7 +40,7 @@ pub(super) struct Limiter {
     throttle: Throttle<Held>,
     /// Zeroes that have waited long enough and go on in parts, as the engine accepts them. Not on their connection: another request may be in
     /// parts there by now.
-    passing: Option<(ConnId, Splitting)>,
+    passing: Option<(Origin, Splitting)>,
     /// How long reads and writes have waited.
     waited: [Histogram; 2],
 }
@@ -121,7 +122,7 @@ impl Limiter {
     pub fn admit(
         &mut self,
         now: Time,
-        (conn, slot): (ConnId, u32),
+        (origin, slot): (Origin, u32),
         first: bool,
         work: Work,
     ) -> Option<Work> {
@@ -139,7 +140,7 @@ impl Limiter {
             }
             if let Some((direction, cost)) = work.cost(first) {
                 self.throttle
-                    .hold(now, direction, cost, Held { conn, slot, work });
+                    .hold(now, direction, cost, Held { origin, slot, work });
             }
             first = false;
         }
@@ -181,10 +182,23 @@ impl Limiter {
 }
 
 impl Export {
+    /// Returns the work unless a limit delays it. `first`: it begins a request.
+    pub(super) fn throttle(
+        &mut self,
+        now: Time,
+        request: (Origin, u32),
+        first: bool,
+        work: Work,
+    ) -> Option<Work> {
+        match &mut self.limiter {
+            Some(limiter) => limiter.admit(now, request, first, work),
+            None => Some(work),
+        }
+    }
+
     /// Goes by the limits that metadata last told.
     pub(super) fn follow_limits(&mut self, now: Time) {
-        let ends = self.draining.is_some() || self.release.is_some();
-        let told = self.view.as_ref().filter(|_| !ends);
+        let told = self.view.as_ref().filter(|_| !self.is_ending());
         let limits = told.map(|v| v.limits.among(self.limited_together));
         let limits = limits.unwrap_or_default();
         match &mut self.limiter {
@@ -215,20 +229,19 @@ impl Export {
                 self.submit(now, slot, last, op);
                 continue;
             }
-            let Some(Held { conn, slot, work }) = limiter.release(now) else {
+            let Some(Held { origin, slot, work }) = limiter.release(now) else {
                 if limiter.limits.is_none() && limiter.throttle.is_empty() {
                     self.limiter = None;
                 }
                 return;
             };
+            if let (Origin::Nbd(conn), Some((Direction::Read, _))) = (origin, work.cost(true)) {
+                self.let_read(conn, slot, work);
+                continue;
+            }
             match work {
-                Work::Part {
-                    op: ClientOp::Read { .. },
-                    ..
-                }
-                | Work::Split(Splitting::Read { .. }) => self.let_read(conn, slot, work),
                 Work::Part { op, last } => self.submit(now, slot, last, op),
-                Work::Split(splitting) => limiter.passing = Some((conn, splitting)),
+                Work::Split(splitting) => limiter.passing = Some((origin, splitting)),
             }
         }
     }
@@ -266,12 +279,12 @@ impl Export {
     }
 
     /// A connection is gone: nobody waits for what waited.
-    pub(super) fn forget_waiting(&mut self, conn: ConnId) {
+    pub(super) fn forget_waiting(&mut self, origin: Origin) {
         if let Some(limiter) = &mut self.limiter {
-            for held in limiter.throttle.take_out(|held| held.conn == conn) {
+            for held in limiter.throttle.take_out(|held| held.origin == origin) {
                 self.requests.abandon(held.slot);
             }
-            if let Some((_, rest)) = limiter.passing.take_if(|(of, _)| *of == conn) {
+            if let Some((_, rest)) = limiter.passing.take_if(|(of, _)| *of == origin) {
                 self.requests.abandon(rest.slot());
             }
         }
@@ -310,7 +323,7 @@ mod tests {
         };
         let mut reactor = Reactor::new(ReactorConfig::default()).unwrap();
         let (ours, _client) = UnixStream::pair().unwrap();
-        let slot = (reactor.adopt(ours.into()).unwrap(), 0);
+        let slot = (Origin::Nbd(reactor.adopt(ours.into()).unwrap()), 0);
         for _ in ["the burst", "one in advance"] {
             assert!(limiter.admit(Time(0), slot, true, write(false)).is_some());
         }

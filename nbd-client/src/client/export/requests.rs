@@ -1,4 +1,4 @@
-//! In-flight NBD requests of one volume: tracks their parts and assembles their replies.
+//! In-flight requests of one volume: tracks their parts and assembles their replies.
 //!
 //! Invariants:
 //! - A request gets exactly one reply, after its last part has completed.
@@ -9,11 +9,15 @@ use std::time::Duration;
 
 use ashlar_platform::clock::Time;
 use ashlar_platform::reactor::ConnId;
+use ashlar_platform::ublk::{Completion, ReadData, Tag};
+use rustix::io::Errno;
 
+use super::connection::zeroes;
 use crate::client::stats::{Histogram, Latencies};
-use crate::engine::{ClientError, ClientReply, ReadSegments};
+use crate::engine::{ClientError, ClientReply, ReadSegment, ReadSegments};
 use crate::nbd::{
-    Connection, EINVAL, EIO, ENOSPC, Extent, MAX_PART_LENGTH, ReplyStyle, STATE_HOLE, STATE_ZERO,
+    Command, Connection, EINVAL, EIO, ENOSPC, Extent, MAX_PART_LENGTH, ReplyStyle, STATE_HOLE,
+    STATE_ZERO,
 };
 
 /// Most extents of one block status reply; the client asks again for the rest.
@@ -36,10 +40,30 @@ pub(in crate::client) enum Kind {
     Status { length: u32, one: bool },
 }
 
+impl Kind {
+    pub fn of(command: &Command) -> Self {
+        match *command {
+            Command::Read { offset, length } => Self::Read { offset, length },
+            Command::BlockStatus { length, one, .. } => Self::Status { length, one },
+            Command::Flush => Self::Flush,
+            Command::Trim { .. } | Command::WriteZeroes { .. } => Self::Discard,
+            Command::Write { .. } => Self::Write,
+        }
+    }
+}
+
+/// The source of a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::client) enum Origin {
+    Nbd(ConnId),
+    /// The ublk queue of this generation.
+    Ublk(u32),
+}
+
 /// A request under way.
 #[derive(Debug)]
 pub(super) struct Pending {
-    pub conn: ConnId,
+    pub origin: Origin,
     pub cookie: u64,
     pub style: ReplyStyle,
     pub kind: Kind,
@@ -107,7 +131,7 @@ impl Requests {
     pub fn begin(
         &mut self,
         now: Time,
-        conn: ConnId,
+        origin: Origin,
         cookie: u64,
         style: ReplyStyle,
         kind: Kind,
@@ -116,7 +140,7 @@ impl Requests {
             self.last_progress = now;
         }
         let pending = Pending {
-            conn,
+            origin,
             cookie,
             style,
             kind,
@@ -189,10 +213,14 @@ impl Requests {
 
     /// Connection of the request that a tag names.
     pub fn connection_of(&self, tag: u64) -> Option<ConnId> {
-        self.slots
-            .get(tag as u32 as usize)?
-            .as_ref()
-            .map(|p| p.conn)
+        match self.origin_of(tag)? {
+            Origin::Nbd(conn) => Some(conn),
+            Origin::Ublk(_) => None,
+        }
+    }
+
+    pub fn origin_of(&self, tag: u64) -> Option<Origin> {
+        Some(self.slots.get(tag as u32 as usize)?.as_ref()?.origin)
     }
 
     /// The engine has answered a part; `protocol` is the request's connection if that is still there.
@@ -203,6 +231,34 @@ impl Requests {
         result: Result<ClientReply, ClientError>,
         protocol: Option<&mut Connection>,
     ) -> Finished {
+        self.finish(now, tag, result.is_err(), |pending, done| {
+            if let Some(protocol) = protocol {
+                pending.answer(tag >> 32, result, done, protocol);
+            }
+        })
+    }
+
+    /// Like [`Self::finish_part`], for a ublk request. Returns its completion after the last part.
+    pub fn finish_ublk_part(
+        &mut self,
+        now: Time,
+        tag: u64,
+        result: Result<ClientReply, ClientError>,
+    ) -> Option<Completion> {
+        let mut completion = None;
+        self.finish(now, tag, result.is_err(), |pending, done| {
+            completion = done.then_some(pending.ublk_completion(result));
+        });
+        completion
+    }
+
+    fn finish(
+        &mut self,
+        now: Time,
+        tag: u64,
+        failed: bool,
+        answer: impl FnOnce(&mut Pending, bool),
+    ) -> Finished {
         let slot = tag as u32;
         let Some(pending) = self.slots.get_mut(slot as usize).and_then(Option::as_mut) else {
             return Finished {
@@ -211,15 +267,13 @@ impl Requests {
             };
         };
         pending.parts_open -= 1;
-        pending.failed |= result.is_err();
+        pending.failed |= failed;
         let done = pending.complete && pending.parts_open == 0;
         let reply_bytes = match pending.is_gathered() && !done {
             true => 0,
             false => pending.reply_bytes(tag >> 32),
         };
-        if let Some(protocol) = protocol {
-            pending.answer(tag >> 32, result, done, protocol);
-        }
+        answer(pending, done);
         if done {
             self.errors += u64::from(pending.failed);
             self.discards += u64::from(pending.kind == Kind::Discard && !pending.failed);
@@ -278,6 +332,28 @@ impl Pending {
         (offset / unit + part) * unit
     }
 
+    /// Records the result of a part, and returns the request's outcome so far.
+    fn ublk_completion(&mut self, result: Result<ClientReply, ClientError>) -> Completion {
+        let mut data = ReadData::new();
+        match result {
+            Ok(ClientReply::Data(segments)) => {
+                for segment in segments {
+                    match segment {
+                        ReadSegment::Data(bytes) => data.push(bytes),
+                        ReadSegment::Zeroes(length) => data.extend(zeroes(length as usize)),
+                    }
+                }
+            }
+            Ok(ClientReply::Done | ClientReply::Extents(_)) => {}
+            Err(error) => self.error = self.error.or(Some(error_number(error))),
+        }
+        let error = self.error.map(|e| Errno::from_raw_os_error(e as i32));
+        Completion {
+            tag: self.cookie as Tag,
+            result: error.map_or(Ok(data), Err),
+        }
+    }
+
     fn answer(
         &mut self,
         part: u64,
@@ -304,11 +380,7 @@ impl Pending {
                 self.error.get_or_insert(EIO);
             }
             (Err(error), _) => {
-                self.error.get_or_insert(match error {
-                    ClientError::Io => EIO,
-                    ClientError::NoSpace => ENOSPC,
-                    ClientError::Invalid => EINVAL,
-                });
+                self.error.get_or_insert(error_number(error));
             }
         }
         if done {
@@ -329,7 +401,7 @@ impl Pending {
     ) {
         let end = offset + u64::from(length);
         let start = self.part_offset(part, offset);
-        let got: usize = segments.iter().map(crate::engine::ReadSegment::len).sum();
+        let got: usize = segments.iter().map(ReadSegment::len).sum();
         let whole = self.parts_begun == 1 && done;
         let expected = if whole {
             end - offset
@@ -369,6 +441,15 @@ impl Pending {
             .flat_map(|(_, segments)| segments)
             .collect();
         protocol.reply_read(self.style, self.cookie, offset, all);
+    }
+}
+
+/// NBD and Linux use the same numbers.
+fn error_number(error: ClientError) -> u32 {
+    match error {
+        ClientError::Io => EIO,
+        ClientError::NoSpace => ENOSPC,
+        ClientError::Invalid => EINVAL,
     }
 }
 

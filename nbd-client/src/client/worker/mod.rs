@@ -327,6 +327,13 @@ impl Worker {
                     export.ask(now, op, reply);
                 }
             }
+            ToWorker::Ublk { index, event } => {
+                if let Some(at) = self.find(index)
+                    && let Some(export) = &mut self.exports[at]
+                {
+                    export.on_ublk(event);
+                }
+            }
             ToWorker::Release { index, reply } => {
                 if let Some(at) = self.find(index)
                     && let Some(export) = &mut self.exports[at]

@@ -16,9 +16,9 @@ use super::record::{Kind, Record};
 use super::reopen_check::is_next_grant;
 use super::shared::{is_left_behind, is_published};
 use super::table::{Attachment, Attachments, Claim, State, VolumeName, observe};
-use crate::client::{HostedVolume, OpenSpec, PassedSocket, VolumeStatus};
+use crate::client::{HostedVolume, OpenSpec, PassedSocket, UblkEvent, VolumeStatus};
 use crate::node::blocking::blocking;
-use crate::node::device::{self, Spec, loopdev};
+use crate::node::device::{self, Spec, loopdev, ublk};
 use crate::node::error::NodeError;
 
 /// Connections of a device unless told otherwise.
@@ -58,14 +58,18 @@ pub struct AttachRequest {
 impl AttachRequest {
     fn validate(&mut self) -> Result<(), NodeError> {
         // With several the kernel would send requests again ([`Spec`]).
-        let most = if self.share { 1 } else { CONNECTIONS_MAX };
+        let most = if self.share || self.kind == Kind::Ublk {
+            1
+        } else {
+            CONNECTIONS_MAX
+        };
         if self.connections == 0 {
             self.connections = CONNECTIONS_DEFAULT.min(most);
         }
         if self.connections > most {
             return Err(NodeError::Invalid {
                 field: "connections",
-                why: format!("must be at most {CONNECTIONS_MAX}, and 1 for a multi-attach volume"),
+                why: format!("must be at most {CONNECTIONS_MAX}, and 1 for multi-attach or ublk"),
             });
         }
         if self.block_size == 0 {
@@ -126,7 +130,8 @@ impl AttachRequest {
             return Ok(());
         }
         Err(NodeError::Precondition(format!(
-            "volume {name} is attached with other options ({}, block size {}); detach it first",
+            "volume {name} is attached with other options ({}, {}, block size {}); detach it first",
+            format!("{:?}", record.kind).to_lowercase(),
             if record.read_only {
                 "read-only"
             } else {
@@ -204,6 +209,7 @@ impl Attachments {
     ) -> Result<(Attachment, Option<bool>), NodeError> {
         match request.kind {
             Kind::Nbd => blocking(device::require_nbd).await?,
+            Kind::Ublk => blocking(ublk::require).await?,
             Kind::Loop => self
                 .loop_paths(claim.volume)
                 .make()
@@ -260,6 +266,7 @@ impl Attachments {
             .map_err(NodeError::Record)?;
         let index = match request.kind {
             Kind::Nbd => connect(&record, &hosted, &status).await?,
+            Kind::Ublk => start_ublk(claim, &record, &hosted, status.size_bytes).await?,
             Kind::Loop => {
                 let loop_paths = self.loop_paths(claim.volume);
                 let (read_only, block_size) = (record.read_only, record.block_size);
@@ -350,13 +357,7 @@ async fn connect(
     }
     let count = ours.len();
     hosted.adopt(ours).await;
-    let adopted = hosted.wait(|s| s.connections == count);
-    let served = tokio::time::timeout(LOCAL_TIMEOUT, adopted).await;
-    if !served.is_ok_and(|s| s.connections == count) {
-        return Err(NodeError::Bug(
-            "the worker did not adopt the connections".into(),
-        ));
-    }
+    wait_adopted(hosted, count).await?;
     let spec = Spec {
         backend: record.backend(),
         size_bytes: status.size_bytes,
@@ -365,6 +366,39 @@ async fn connect(
         shared: record.shared,
     };
     blocking(move || device::connect(&spec, &kernels)).await
+}
+
+/// Creates a ublk device, and has the worker serve its queue.
+async fn start_ublk(
+    claim: &Claim,
+    record: &Record,
+    hosted: &HostedVolume,
+    size_bytes: u64,
+) -> Result<u32, NodeError> {
+    let (volume, block_size, read_only) = (record.volume_id, record.block_size, record.read_only);
+    let index = blocking(move || ublk::add(volume)).await?;
+    // If a later step fails, `undo` removes the device.
+    claim.change(|a| a.record.index = Some(index));
+    let notify = hosted.ublk_notifier();
+    let start = move || ublk::start(index, size_bytes, block_size, read_only, notify);
+    let queue = blocking(start).await?;
+    hosted.ublk(UblkEvent::Adopt(queue)).await;
+    wait_adopted(hosted, 1).await?;
+    // If the volume ends now, only the removal of the device ends the wait for its requests.
+    tokio::select! {
+        tuned = blocking(move || ublk::tune(index)) => tuned.map(|()| index),
+        ended = hosted.ended() => Err(NodeError::Unavailable(format!("cannot serve the volume: {ended}"))),
+    }
+}
+
+async fn wait_adopted(hosted: &HostedVolume, count: usize) -> Result<(), NodeError> {
+    let adopted = hosted.wait(|s| s.connections == count);
+    match tokio::time::timeout(LOCAL_TIMEOUT, adopted).await {
+        Ok(status) if status.connections == count => Ok(()),
+        _ => Err(NodeError::Bug(
+            "the worker did not adopt the connections".into(),
+        )),
+    }
 }
 
 fn unix_ms() -> u64 {

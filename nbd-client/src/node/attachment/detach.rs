@@ -14,7 +14,7 @@ use rustix::io::Errno;
 
 use super::record::{Kind, Record};
 use super::table::{Attachment, Attachments, Claim, State, VolumeName, observe};
-use crate::client::{Ended, HostedVolume, Phase};
+use crate::client::{Ended, HostedVolume, Phase, UblkEvent};
 use crate::engine::ClientOp;
 use crate::node::blocking::blocking;
 use crate::node::device::loopdev;
@@ -170,6 +170,13 @@ impl Attachments {
                     Some(outcome) => outcome,
                 };
                 blocking(down).await
+            }
+            Kind::Ublk => {
+                if let Some(hosted) = &present.hosted {
+                    hosted.ublk(UblkEvent::Drop).await;
+                }
+                let volume = present.record.volume_id;
+                blocking(move || index.map_or(Ok(()), |i| device::ublk::remove(i, volume))).await
             }
             Kind::Loop => {
                 let loop_paths = self.loop_paths(present.record.volume_id);

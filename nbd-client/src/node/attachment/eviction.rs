@@ -18,7 +18,7 @@ impl Attachments {
             a.detail = "this node was evicted while unreachable; reopening the volume".into();
             a.hosted = None;
         });
-        self.reopen(volume, self.shared.client, Vec::new()).await
+        self.reopen(volume, self.shared.client, None).await
     }
 }
 

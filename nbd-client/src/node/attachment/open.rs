@@ -86,7 +86,7 @@ impl Attachments {
     /// Where a volume is served for its kind of device.
     pub(super) fn endpoint(&self, record: &Record) -> Endpoint {
         match record.kind {
-            Kind::Nbd => Endpoint::Given,
+            Kind::Nbd | Kind::Ublk => Endpoint::Given,
             Kind::Loop => Endpoint::Unix(self.loop_paths(record.volume_id).socket),
         }
     }

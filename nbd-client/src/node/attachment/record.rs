@@ -29,6 +29,8 @@ pub enum Kind {
     Nbd,
     /// nbdfuse and a loop device.
     Loop,
+    /// ublk.
+    Ublk,
 }
 
 /// An attachment. Fields are only added.
@@ -43,13 +45,13 @@ pub struct Record {
     pub kind: Kind,
     /// Run of the kernel that has the device.
     pub boot_id: String,
-    /// X of /dev/nbdX or /dev/loopX; absent until the kernel has told it.
+    /// X of /dev/nbdX, /dev/ublkbX or /dev/loopX; absent until the kernel has told it.
     pub index: Option<u32>,
     /// Whether writes are refused.
     pub read_only: bool,
     /// Logical block size.
     pub block_size: u32,
-    /// NBD connections.
+    /// NBD connections, or 1 for the queue of a ublk device.
     pub connections: u32,
     /// When it was attached.
     pub attached_unix_ms: u64,
@@ -76,7 +78,7 @@ impl Record {
     /// Whether the device waits where its volume is not served for a while, with all that is asked of it and had no answer, and nobody but its users
     /// writes meanwhile.
     pub fn lasts(&self) -> bool {
-        self.kind == Kind::Nbd && !self.read_only && !self.shared
+        self.kind != Kind::Loop && !self.read_only && !self.shared
     }
 }
 

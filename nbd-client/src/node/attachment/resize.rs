@@ -1,6 +1,6 @@
 //! The resize operation: grows a device to the size of its volume.
 //!
-//! Invariant: the kernel is called only while the device's I/O completes. Since Linux 6.9 a resize
+//! Invariant: an NBD device is resized only while its I/O completes. Since Linux 6.9 a resize
 //! waits for in-flight requests and blocks netlink commands for all NBD devices, including
 //! reconnects.
 
@@ -46,7 +46,7 @@ impl Attachments {
                 NodeError::Unavailable("the new size has not reached this node yet; retry".into())
             })?;
         match present.record.kind {
-            Kind::Nbd => {
+            Kind::Nbd | Kind::Ublk => {
                 let host = &self.shared.host;
                 fit_size(host, &present.record, index, hosted, status.size_bytes).await?;
             }
@@ -70,6 +70,10 @@ pub(super) async fn fit_size(
     hosted: &HostedVolume,
     size_bytes: u64,
 ) -> Result<(), NodeError> {
+    if record.kind == Kind::Ublk {
+        let volume = record.volume_id;
+        return blocking(move || device::ublk::grow(index, volume, size_bytes)).await;
+    }
     if device::size_bytes(index).is_some_and(|size| size >= size_bytes) {
         return Ok(());
     }

@@ -4,7 +4,8 @@
 //! Invariants:
 //! - A reopened volume is served only if `reopen_check`, or `shared` for multi-attach, allows it.
 //! - Sockets are offered one at a time until the device has its original number. Failed offers are
-//!   retried, because a device without connections would block forever.
+//!   retried, because a device without connections would block forever. A ublk queue counts as one
+//!   connection.
 
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -19,7 +20,7 @@ use super::reopen_check::{Verdict, names_own_grant, stayed_listed, stayed_unused
 use super::resize::fit_size;
 use super::shared::shared_verdict;
 use super::table::{Attachment, Attachments, State, VolumeName, observe};
-use crate::client::{Ended, HostedVolume, OpenSpec, PassedSocket, Phase};
+use crate::client::{Ended, HostedVolume, OpenSpec, PassedSocket, Phase, UblkEvent};
 use crate::node::blocking::blocking;
 use crate::node::device::{self, DeviceError};
 use crate::node::error::NodeError;
@@ -48,18 +49,18 @@ pub(in crate::node) const NOT_SERVED_YET: &str =
 type Offer = fn(u32, &str) -> Result<Option<OwnedFd>, DeviceError>;
 
 impl Attachments {
-    /// Starts recovering a device, with handed-over connections or new ones.
+    /// Starts recovering a device, with new connections unless it was `passed` in a handover.
     pub(in crate::node) fn recover_device(
         &self,
         record: Record,
         client: ClientId,
-        passed: Vec<PassedSocket>,
+        passed: Option<Vec<PassedSocket>>,
     ) -> Result<(), NodeError> {
         let claim = self.claim(record.volume_id)?;
         let volume = record.volume_id;
         let fenced = record.fenced.clone();
         let lost = fenced.is_some();
-        let why = match passed.is_empty() {
+        let why = match passed.is_none() {
             true => "the volume is being opened",
             false => NOT_SERVED_YET,
         };
@@ -100,7 +101,7 @@ impl Attachments {
         &self,
         volume: VolumeId,
         client: ClientId,
-        passed: Vec<PassedSocket>,
+        passed: Option<Vec<PassedSocket>>,
     ) -> bool {
         let started = std::time::Instant::now();
         let hosted = loop {
@@ -112,7 +113,7 @@ impl Attachments {
                 }
                 Err(error) => {
                     tracing::warn!(%volume, %error, "cannot reopen the volume of a waiting device; retrying");
-                    let detail = match passed.is_empty() {
+                    let detail = match passed.is_none() {
                         true => error.to_string(),
                         false => format!("{NOT_SERVED_YET}: {error}"),
                     };
@@ -121,6 +122,7 @@ impl Attachments {
                 }
             }
         };
+        let passed = passed.unwrap_or_default();
         let passed_count = passed.len();
         hosted.adopt(passed).await;
         let adopted = hosted.wait(|s| s.connections >= passed_count);
@@ -145,7 +147,7 @@ impl Attachments {
             passed_count,
             "recovered a device"
         );
-        if let (Kind::Nbd, Some(index)) = (present.record.kind, present.record.index) {
+        if let (Kind::Nbd | Kind::Ublk, Some(index)) = (present.record.kind, present.record.index) {
             let size = hosted.status().size_bytes;
             if let Err(error) =
                 fit_size(&self.shared.host, &present.record, index, &hosted, size).await
@@ -224,8 +226,8 @@ impl Attachments {
             && let Some(hosted) = &present.hosted
         {
             let wanted = present.record.connections as usize;
-            let nbd = present.record.kind == Kind::Nbd;
-            let status = hosted.wait(|s| nbd && s.connections < wanted).await;
+            let reconnects = present.record.kind != Kind::Loop;
+            let status = hosted.wait(|s| reconnects && s.connections < wanted).await;
             if let Phase::Ended(ended) = status.phase {
                 if ended == Ended::SetAside && self.reopen_after_eviction(volume).await {
                     continue;
@@ -306,7 +308,8 @@ impl Attachments {
         hosted: &HostedVolume,
         offer: Offer,
     ) -> Result<(), NodeError> {
-        let (Kind::Nbd, Some(index)) = (present.record.kind, present.record.index) else {
+        let (Kind::Nbd | Kind::Ublk, Some(index)) = (present.record.kind, present.record.index)
+        else {
             return Ok(());
         };
         let (id, volume) = (present.record.volume_id, &present.record.volume);
@@ -317,41 +320,63 @@ impl Attachments {
             if status.connections >= wanted || matches!(status.phase, Phase::Ended(_)) {
                 return Ok(());
             }
-            let backend = present.record.backend();
-            let taken = match blocking(move || offer(index, &backend)).await {
-                Err(gone @ NodeError::Device(DeviceError::NotOurs { .. })) => return Err(gone),
+            let is_added = match add_connection(&present.record, index, hosted, offer).await {
+                Err(
+                    gone @ NodeError::Device(
+                        DeviceError::NotOurs { .. } | DeviceError::UblkGone { .. },
+                    ),
+                ) => return Err(gone),
                 Err(error) => {
                     // Not for ever.
                     if pause < OFFER_PAUSE_MAX {
                         tracing::warn!(volume, %error, "cannot replace a connection of the device; retrying");
                     }
                     self.shared.change(id, |a| a.detail = error.to_string());
-                    None
+                    false
                 }
-                Ok(taken) => taken,
+                Ok(is_added) => is_added,
             };
-            match taken {
-                Some(socket) => {
-                    pause = OFFER_PAUSE_MIN;
-                    self.shared.change(id, |a| a.detail.clear());
-                    let passed = PassedSocket {
-                        socket,
-                        received: Default::default(),
-                        negotiated: Default::default(),
-                    };
-                    hosted.adopt(vec![passed]).await;
-                    let count = status.connections + 1;
-                    let adopted = hosted.wait(|s| s.connections >= count);
-                    // If it is lost again meanwhile the next turn offers another.
-                    let _ = tokio::time::timeout(ADOPT_TIMEOUT, adopted).await;
-                }
-                None => {
-                    tokio::time::sleep(pause).await;
-                    pause = (pause * 2).min(OFFER_PAUSE_MAX);
-                }
+            if is_added {
+                pause = OFFER_PAUSE_MIN;
+                self.shared.change(id, |a| a.detail.clear());
+                let adopted = hosted.wait(|s| s.connections > status.connections);
+                // If it is lost again meanwhile the next turn offers another.
+                let _ = tokio::time::timeout(ADOPT_TIMEOUT, adopted).await;
+            } else {
+                tokio::time::sleep(pause).await;
+                pause = (pause * 2).min(OFFER_PAUSE_MAX);
             }
         }
     }
+}
+
+/// Passes a new socket or ublk queue to the worker. Returns false if the kernel accepts none yet.
+async fn add_connection(
+    record: &Record,
+    index: u32,
+    hosted: &HostedVolume,
+    offer: Offer,
+) -> Result<bool, NodeError> {
+    if record.kind == Kind::Ublk {
+        let (volume, notify) = (record.volume_id, hosted.ublk_notifier());
+        let recover = move || device::ublk::recover(index, volume, notify);
+        let Some(queue) = blocking(recover).await? else {
+            return Ok(false);
+        };
+        hosted.ublk(UblkEvent::Adopt(queue)).await;
+    } else {
+        let backend = record.backend();
+        let Some(socket) = blocking(move || offer(index, &backend)).await? else {
+            return Ok(false);
+        };
+        let passed = PassedSocket {
+            socket,
+            received: Default::default(),
+            negotiated: Default::default(),
+        };
+        hosted.adopt(vec![passed]).await;
+    }
+    Ok(true)
 }
 
 #[cfg(test)]

@@ -93,6 +93,8 @@ impl Attachment {
             // next volume's then.
             Kind::Nbd if device::is_gone(index, &self.record.backend()) => return None,
             Kind::Nbd => device::path(index),
+            Kind::Ublk if device::ublk::is_gone(index, self.record.volume_id) => return None,
+            Kind::Ublk => device::ublk::path(index),
             Kind::Loop => PathBuf::from(format!("/dev/loop{index}")),
         })
     }

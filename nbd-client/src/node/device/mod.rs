@@ -1,5 +1,5 @@
 //! Kernel NBD devices: sysfs queries, socket pairs, connect, reconnect and disconnect. `loopdev` is
-//! the fallback for kernels without NBD.
+//! the fallback for kernels without NBD, and `ublk` the alternative front end.
 //!
 //! Invariants:
 //! - A device is changed only if its backend identifier is the volume's id.
@@ -8,6 +8,7 @@
 
 pub(super) mod loopdev;
 pub mod netlink;
+pub(super) mod ublk;
 
 use std::fs;
 use std::io;
@@ -57,6 +58,25 @@ pub enum DeviceError {
     #[error("{} no longer belongs to this volume", path(*index).display())]
     NotOurs {
         /// X of /dev/nbdX.
+        index: u32,
+    },
+    /// The kernel has no usable ublk driver.
+    #[error("ublk is not available on this node: {0}, or use NBD")]
+    NoUblk(String),
+    /// The ublk device was removed.
+    #[error("{} no longer belongs to this volume", ublk::path(*index).display())]
+    UblkGone {
+        /// X of /dev/ublkbX.
+        index: u32,
+    },
+    /// The kernel cannot resize ublk devices.
+    #[error(
+        "cannot grow {} while it is attached: that needs Linux 6.16. Detach the volume and attach \
+         it again; on Kubernetes, stop its pods until the volume is detached",
+        ublk::path(*index).display()
+    )]
+    UblkFixedSize {
+        /// X of /dev/ublkbX.
         index: u32,
     },
 }
@@ -189,7 +209,15 @@ pub fn in_use(path: &Path) -> io::Result<bool> {
 /// # Errors
 /// If it cannot be opened, or looked at.
 pub fn open(path: &Path, wanted: &str) -> io::Result<Option<fs::File>> {
-    open_of(Path::new("/sys/block"), path, wanted)
+    let Some(index) = ublk::index_of(path) else {
+        return open_of(Path::new("/sys/block"), path, wanted);
+    };
+    let file = fs::File::open(path)?;
+    match wanted.parse().map(|id| ublk::require_ours(index, id)) {
+        Ok(Ok(_)) => Ok(Some(file)),
+        Ok(Err(DeviceError::System { source, .. })) => Err(source),
+        Ok(Err(_)) | Err(_) => Ok(None),
+    }
 }
 
 fn open_of(devices: &Path, path: &Path, wanted: &str) -> io::Result<Option<fs::File>> {
@@ -346,19 +374,26 @@ pub fn require_nbd() -> Result<(), DeviceError> {
         return Ok(Nbd::open().map(drop)?);
     }
     // Partitions are not looked for: such a look would hang on a device whose server is away.
-    let outcome = std::process::Command::new("modprobe")
-        .args(["nbd", "max_part=0", "nbds_max=0"])
-        .output();
-    match outcome {
-        Ok(output) if output.status.success() => tracing::info!("loaded the nbd kernel module"),
-        Ok(output) => {
-            let why = String::from_utf8_lossy(&output.stderr);
-            tracing::warn!(why = why.trim(), "cannot load the nbd kernel module");
-        }
-        Err(error) => tracing::warn!(%error, "cannot run modprobe to load the nbd kernel module"),
-    }
+    modprobe("nbd", &["max_part=0", "nbds_max=0"]);
     // A container may lack modprobe or the modules. The default parameters work too.
     Ok(Nbd::open_or_autoload().map(drop)?)
+}
+
+/// Tries to load a kernel module, and logs the outcome.
+fn modprobe(module: &str, parameters: &[&str]) {
+    let mut command = std::process::Command::new("modprobe");
+    match command.arg(module).args(parameters).output() {
+        Ok(output) if output.status.success() => {
+            tracing::info!("loaded the {module} kernel module")
+        }
+        Ok(output) => {
+            let why = String::from_utf8_lossy(&output.stderr);
+            tracing::warn!(why = why.trim(), "cannot load the {module} kernel module");
+        }
+        Err(error) => {
+            tracing::warn!(%error, "cannot run modprobe to load the {module} kernel module")
+        }
+    }
 }
 
 #[cfg(test)]

@@ -21,9 +21,12 @@ impl Attachments {
             }
             let record = self.leftover(record)?;
             match (record.kind, record.index) {
-                (Kind::Nbd, Some(_)) => self.recover_device(record, client, Vec::new())?,
+                (Kind::Nbd, Some(_)) => self.recover_device(record, client, None)?,
+                (Kind::Ublk, Some(index)) if !device::ublk::is_gone(index, record.volume_id) => {
+                    self.recover_device(record, client, None)?;
+                }
                 // Its connections ended with the last process, or there is no device.
-                (Kind::Loop, _) | (Kind::Nbd, None) => self.adopt_broken(record)?,
+                (Kind::Loop | Kind::Ublk, _) | (Kind::Nbd, None) => self.adopt_broken(record)?,
             }
         }
         match blocking(device::connected).await {
@@ -62,6 +65,9 @@ impl Attachments {
             (Kind::Nbd, Some(index)) => Some(index).filter(|i| !device::is_gone(*i, &backend)),
             // The previous process exited before it recorded the device number.
             (Kind::Nbd, None) => device::find(&backend)?,
+            (Kind::Ublk, None) => device::ublk::find(record.volume_id)?,
+            // A stopped device must still be deleted.
+            (Kind::Ublk, index) => index,
         };
         Ok(record)
     }

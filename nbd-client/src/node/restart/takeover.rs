@@ -90,13 +90,15 @@ pub(in crate::node) async fn take_over_devices(
         let index = passed.record.index;
         let there = index.is_some_and(|i| match passed.record.kind {
             Kind::Nbd => !device::is_gone(i, &passed.record.backend()),
+            Kind::Ublk => !device::ublk::is_gone(i, passed.record.volume_id),
             Kind::Loop => attachments.loop_paths(passed.record.volume_id).has(i),
         });
         if !there {
             tracing::warn!(volume, "a handed-over device no longer exists");
             continue;
         }
-        if let Err(error) = attachments.recover_device(passed.record, client, passed.sockets) {
+        if let Err(error) = attachments.recover_device(passed.record, client, Some(passed.sockets))
+        {
             tracing::error!(volume, %error, "cannot take over the device");
         }
     }

@@ -1,10 +1,10 @@
 //! Handover: passes live connections to a new process, so that the kernel sees no dead socket.
 //!
 //! - The old process listens on `handover.sock` in the state directory.
-//! - The new process finds the directory locked, registers its node, connects, and sends [`HELLO`].
+//! - The new process finds the directory locked, registers its node, connects, and sends a greeting.
 //! - For each volume, the old process flushes, drains to a request boundary, records the epoch,
 //!   closes the volume, and sends the record and sockets. The new process opens the volume and
-//!   serves them.
+//!   serves them. A ublk device has no sockets: its queue ends, and the new process recovers it.
 //! - The old process sends the end marker and exits. The new one takes the lock and recovers the
 //!   remaining records.
 //!
@@ -19,7 +19,7 @@
 
 mod wire;
 
-use std::io::{self, Read as _, Write as _};
+use std::io;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -27,10 +27,10 @@ use std::time::Duration;
 use ashlar_proto::ids::Epoch;
 use tokio::sync::mpsc;
 
-use self::wire::{HELLO, Passed, invalid, receive, send};
+use self::wire::{Passed, receive, receive_hello, send, send_hello};
 use crate::client::{Ended, Released};
 use crate::engine::ClientOp;
-use crate::node::attachment::record::{Record, Records};
+use crate::node::attachment::record::{Kind, Record, Records};
 use crate::node::attachment::table::{Attachment, Attachments, State};
 
 /// Time for either side to say the next thing.
@@ -66,10 +66,10 @@ pub fn path(state_dir: &Path) -> PathBuf {
 /// # Errors
 /// If nobody listens there.
 pub(in crate::node) fn ask(state_dir: &Path) -> io::Result<mpsc::Receiver<Passed>> {
-    let mut stream = UnixStream::connect(path(state_dir))?;
+    let stream = UnixStream::connect(path(state_dir))?;
     stream.set_read_timeout(Some(SILENCE_MAX))?;
     stream.set_write_timeout(Some(SILENCE_MAX))?;
-    stream.write_all(HELLO)?;
+    send_hello(&stream)?;
     let (sender, receiver) = mpsc::channel(1);
     let read = move || {
         loop {
@@ -100,18 +100,17 @@ impl Attachments {
             stream.set_nonblocking(false)?;
             stream.set_read_timeout(Some(SILENCE_MAX))?;
             stream.set_write_timeout(Some(SILENCE_MAX))?;
-            let mut hello = [0; HELLO.len()];
-            (&stream).read_exact(&mut hello)?;
-            if hello == *HELLO {
-                Ok(stream)
-            } else {
-                Err(invalid(
-                    "the other process uses a different protocol version",
-                ))
-            }
+            receive_hello(&stream).map(|supports_ublk| (stream, supports_ublk))
         });
+        let has_ublk = || self.list(None).iter().any(|a| a.record.kind == Kind::Ublk);
         let stream = match greeted.await {
-            Ok(Ok(stream)) => stream,
+            Ok(Ok((_, false))) if has_ublk() => {
+                tracing::error!(
+                    "refused a handover to a release without ublk; detach the ublk volumes first"
+                );
+                return false;
+            }
+            Ok(Ok((stream, _))) => stream,
             Ok(Err(error)) => {
                 tracing::warn!(%error, "refused a handover");
                 return false;
@@ -290,7 +289,8 @@ mod tests {
         for (received, was_served) in [(vec![], false), (vec![&b""[..]], true)] {
             let (passed, _others) = passed(&received);
             let volume = passed.record.volume_id;
-            let begun = attachments.recover_device(passed.record, client, passed.sockets);
+            let sockets = was_served.then_some(passed.sockets);
+            let begun = attachments.recover_device(passed.record, client, sockets);
             begun.unwrap();
             let detail = attachments.list(Some(volume)).remove(0).detail;
             assert_eq!(detail.contains(NOT_SERVED_YET), was_served, "{detail}");

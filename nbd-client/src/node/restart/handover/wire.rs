@@ -20,7 +20,11 @@ use crate::nbd::Negotiated;
 use crate::node::attachment::record::Record;
 
 /// The protocol version, which the new process sends first.
-pub const HELLO: &[u8; 8] = b"ASHLHO01";
+const HELLO: &[u8; 8] = b"ASHLHO01";
+
+/// Follows [`HELLO`] in the same write if the new process supports ublk. Older releases leave it
+/// unread.
+const SUPPORTS_UBLK: u8 = b'U';
 
 /// Longest header.
 const HEADER_MAX: u32 = 64 * 1024;
@@ -55,8 +59,26 @@ pub struct Passed {
     pub sockets: Vec<PassedSocket>,
 }
 
-pub(super) fn invalid(what: &str) -> io::Error {
+fn invalid(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("handover: {what}"))
+}
+
+pub(super) fn send_hello(mut stream: &UnixStream) -> io::Result<()> {
+    stream.write_all(&[HELLO.as_slice(), &[SUPPORTS_UBLK]].concat())
+}
+
+/// Checks the new process's greeting, and returns whether it supports ublk.
+pub(super) fn receive_hello(mut stream: &UnixStream) -> io::Result<bool> {
+    let mut hello = [0; HELLO.len()];
+    stream.read_exact(&mut hello)?;
+    if hello != *HELLO {
+        return Err(invalid(
+            "the other process uses a different protocol version",
+        ));
+    }
+    let mut next = [0_u8];
+    let received = rustix::net::recv(stream, &mut next[..], RecvFlags::DONTWAIT);
+    Ok(received.is_ok() && next == [SUPPORTS_UBLK])
 }
 
 /// Sends one message; `None` is the end.
