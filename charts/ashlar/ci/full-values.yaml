@@ -70,6 +70,7 @@ storageClasses:
       csi.storage.k8s.io/fstype: xfs
       mkfsOptions: -m reflink=0
       blockSize: 4096
+      frontend: ublk
       placement: spread
   - name: local
     parameters: { pool: fast, replicas: 2, placement: local, shareServer: kernel, labels: "team=web,claim=${pvc.namespace}/${pvc.name}", readIops: 2000000, writeIops: none, writeBandwidth: 100Mi, burstSeconds: 5 }

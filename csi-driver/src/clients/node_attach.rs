@@ -9,6 +9,7 @@ use ashlar_platform::telemetry::carry;
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::node as pb;
 use ashlar_proto::rpc::node::node_attach_client::NodeAttachClient;
+use nbd_client::node::explain_attach_error;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
@@ -51,6 +52,7 @@ impl Attacher {
     pub async fn attach(&self, request: pb::AttachRequest) -> Result<pb::Attachment> {
         let mut client = self.client.clone();
         let call = client.attach(carry(request));
+        let call = async { call.await.map_err(explain_attach_error) };
         finish("attach the volume", ATTACH_TIMEOUT, call).await
     }
 

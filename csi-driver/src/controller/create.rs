@@ -158,7 +158,7 @@ impl Wish {
             || ours.clone().any(|(k, v)| labels.get(k) != Some(v))
         {
             return differs(
-                "file system, mkfsOptions, blockSize, encryption, shareServer or shareSecret",
+                "file system, mkfsOptions, blockSize, frontend, encryption, shareServer or shareSecret",
             );
         }
         Ok(volume)

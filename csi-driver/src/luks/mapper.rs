@@ -131,7 +131,10 @@ fn read(directory: &Path, name: &str, device: PathBuf) -> Result<Mapper> {
     let below = std::fs::read_dir(&slaves)
         .map_err(|e| Error::system(format!("read {}", slaves.display()), e))?
         .flatten()
-        .map(|slave| number(slave.path().join("dev")))
+        .map(|slave| slave.path().join("dev"))
+        // A fenced ublk device is removed while in use, and leaves a dangling link.
+        .filter(|file| !matches!(file.try_exists(), Ok(false)))
+        .map(number)
         .collect::<Result<_>>()?;
     let sectors: u64 = text(directory.join("size"))?
         .trim_end()

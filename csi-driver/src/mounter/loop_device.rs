@@ -106,6 +106,8 @@ fn kernel_name(devices: &Path, backing_file: &str) -> Option<OsString> {
     let name = path.file_name()?;
     // The kernel omits /dev once the container that opened the device has exited.
     match path.parent()?.to_str()? {
+        // A fenced ublk device leaves sysfs while its views still exist.
+        "/dev" | "/" if name.to_str()?.starts_with("ublkb") => Some(name.to_owned()),
         "/dev" | "/" => devices.join(name).exists().then(|| name.to_owned()),
         // losetup opens a device-mapper device by this name, whichever path it is given.
         "/dev/mapper" | "/mapper" => {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use ashlar_proto::rpc::node as attach_pb;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::format::{Wanted, inherits_file_system};
 use super::held::Held;
@@ -18,7 +18,7 @@ use crate::luks::Secrets;
 use crate::metrics::step;
 use crate::mounter::{self, MountOptions, blocking, filesystem};
 use crate::params::publish_context::{MULTI_ATTACH_KEY, READ_ONLY_KEY};
-use crate::params::storage_class::{FsType, VolumeContext};
+use crate::params::storage_class::{Frontend, FsType, VolumeContext};
 use crate::params::validate;
 use crate::params::validate::{Access, Mode};
 use crate::rpc;
@@ -66,6 +66,14 @@ impl Staging {
     /// Whether other nodes may write to the volume, too.
     pub(super) fn is_shared(&self) -> bool {
         self.capability.mode == Mode::ManyWriters && !self.read_only
+    }
+
+    /// An NFS server always uses NBD, which grows online on every kernel.
+    fn device_kind(&self) -> attach_pb::DeviceKind {
+        match self.context.frontend {
+            Frontend::Ublk if !self.serves => attach_pb::DeviceKind::Ublk,
+            Frontend::Ublk | Frontend::Nbd => attach_pb::DeviceKind::Nbd,
+        }
     }
 
     fn options(&self) -> Result<MountOptions> {
@@ -220,17 +228,23 @@ impl NodeService {
 
     /// Attaches the volume; its device, as large as the volume.
     async fn attach(&self, staging: &Staging, probe_data: bool) -> Result<Device> {
+        let mut kind = staging.device_kind();
         match self.attacher.find(staging.id).await? {
             Some(old) if is_fenced(&old) => self.give_up_fenced(staging, &old).await?,
             // An unstaging ended its device, and could not close the volume. Nobody repeats that while a pod wants the volume.
             Some(old) if old.state() == attach_pb::AttachmentState::Detaching => {
                 self.attacher.detach(staging.id).await?;
             }
+            // An older driver ignores the front end, and may have staged the volume.
+            Some(old) if old.kind() == attach_pb::DeviceKind::Nbd && !old.device.is_empty() => {
+                kind = old.kind()
+            }
             _ => {}
         }
         let request = attach_pb::AttachRequest {
             volume_id: staging.id.to_vec(),
             read_only: staging.read_only,
+            kind: kind.into(),
             block_size: staging.context.block_size,
             probe_data,
             share: staging.is_shared(),
@@ -254,7 +268,12 @@ impl NodeService {
             )));
         }
         // It may have been attached before the volume grew.
-        let resized = self.attacher.resize(staging.id).await?;
+        let is_ublk = kind == attach_pb::DeviceKind::Ublk;
+        let resized = match self.attacher.resize(staging.id).await {
+            // A pending expansion must not keep pods from starting. NodeExpandVolume reports it.
+            Err(error) if is_ublk && error.code() == Code::FailedPrecondition => return Ok(device),
+            other => other?,
+        };
         device.attachment.size_bytes = resized.size_bytes;
         device.size_bytes = resized.size_bytes;
         device.attachment.has_data = has_data;
@@ -409,7 +428,7 @@ mod tests {
     use ashlar_proto::ids::VolumeId;
     use ashlar_proto::rpc::node::node_attach_server::{NodeAttach, NodeAttachServer};
     use tokio_stream::wrappers::UnixListenerStream;
-    use tonic::{Code, Request, Response};
+    use tonic::{Request, Response};
 
     use super::*;
     use crate::clients::metadata::Metadata;

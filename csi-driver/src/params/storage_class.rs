@@ -24,6 +24,7 @@ pub const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
 const POOL: &str = "pool";
 const MKFS_OPTIONS: &str = "mkfsOptions";
 const BLOCK_SIZE: &str = "blockSize";
+const FRONTEND: &str = "frontend";
 const ENCRYPTION: &str = "encryption";
 const ENCRYPTION_DISCARD: &str = "encryptionDiscard";
 const TAGS: &str = "labels";
@@ -44,7 +45,7 @@ const SECRET_KEYS: [&str; 3] = [
 ];
 const ACCEPTED: &str = "pool (a pool's name), csi.storage.k8s.io/fstype (ext4 or xfs), mkfsOptions (options of mkfs, separated by \
      spaces), blockSize (512 or 4096), encryption (none or luks2), encryptionDiscard (true or false), \
-     shareServer (auto, kernel or ganesha), shareSecret (a secret's name), labels (NAME=VALUE,...)";
+     frontend (nbd or ublk), shareServer (auto, kernel or ganesha), shareSecret (a secret's name), labels (NAME=VALUE,...)";
 
 /// Longest mkfsOptions: what a label holds.
 const MKFS_OPTIONS_BYTES_MAX: usize = 320;
@@ -136,6 +137,16 @@ impl ShareServer {
     }
 }
 
+/// The kernel interface through which a node attaches a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub enum Frontend {
+    /// Kernel NBD.
+    #[default]
+    Nbd,
+    /// ublk.
+    Ublk,
+}
+
 /// How a volume is encrypted on its node. With what key is in the secret of the StorageClass, not here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Encryption {
@@ -156,6 +167,8 @@ pub struct Parameters {
     pub mkfs_options: Option<String>,
     /// Logical block size of the device.
     pub block_size: Option<u32>,
+    /// The type of the device.
+    pub frontend: Frontend,
     /// None: not encrypted.
     pub encryption: Option<Encryption>,
     /// None: the class says nothing; of a volume that was made: it is never shared as a file system.
@@ -214,6 +227,13 @@ impl Parameters {
                     "4096" => 4096,
                     _ => return Err(bad(BLOCK_SIZE, value, "512, 4096")),
                 });
+            }
+            FRONTEND => {
+                self.frontend = match value {
+                    "nbd" => Frontend::Nbd,
+                    "ublk" => Frontend::Ublk,
+                    _ => return Err(bad(FRONTEND, value, "nbd, ublk")),
+                };
             }
             // In order of the keys, so before the next one.
             ENCRYPTION => match value {
@@ -286,6 +306,8 @@ impl Parameters {
         put("fsType", self.fs_type.map(|f| f.to_string()));
         put(MKFS_OPTIONS, self.mkfs_options.clone());
         put(BLOCK_SIZE, self.block_size.map(|b| b.to_string()));
+        let is_ublk = self.frontend == Frontend::Ublk;
+        put(FRONTEND, is_ublk.then(|| "ublk".to_owned()));
         put(ENCRYPTION, self.encryption.map(|_| "luks2".to_owned()));
         let discard = self.encryption.filter(|e| e.discard);
         put(ENCRYPTION_DISCARD, discard.map(|_| "true".to_owned()));
@@ -301,6 +323,7 @@ pub fn context_of_labels(labels: &HashMap<String, String>) -> HashMap<String, St
         "fsType",
         MKFS_OPTIONS,
         BLOCK_SIZE,
+        FRONTEND,
         ENCRYPTION,
         ENCRYPTION_DISCARD,
         SHARE_SERVER,
@@ -346,6 +369,8 @@ pub struct VolumeContext {
     pub mkfs_options: Vec<String>,
     /// Logical block size of the device; 0: default.
     pub block_size: u32,
+    /// The type of the device.
+    pub frontend: Frontend,
     /// None: not encrypted.
     pub encryption: Option<Encryption>,
     /// The secret with the keys for the server of its share.
@@ -359,6 +384,7 @@ impl VolumeContext {
         for key in [
             MKFS_OPTIONS,
             BLOCK_SIZE,
+            FRONTEND,
             ENCRYPTION,
             ENCRYPTION_DISCARD,
             SHARE_SECRET,
@@ -376,6 +402,7 @@ impl VolumeContext {
             fs_type: parameters.fs_type,
             mkfs_options: words.split_whitespace().map(str::to_owned).collect(),
             block_size: parameters.block_size.unwrap_or(0),
+            frontend: parameters.frontend,
             encryption: parameters.encryption,
             share_secret: parameters.share_secret,
         })
@@ -425,6 +452,7 @@ mod tests {
             (FS_TYPE, "xfs"),
             ("mkfsOptions", "-m  reflink=0 "),
             ("blockSize", "4096"),
+            ("frontend", "ublk"),
             ("placement", "local"),
             ("encryption", "luks2"),
             ("encryptionDiscard", "true"),
@@ -466,6 +494,7 @@ mod tests {
         );
         assert_eq!(context.encryption, Some(Encryption { discard: true }));
         assert_eq!(context.share_secret.as_deref(), Some("team-a.keys"));
+        assert_eq!(context.frontend, Frontend::Ublk);
         assert!(is_encrypted(&labels));
         assert_eq!(share_server(&labels), Some(ShareServer::Kernel));
         assert_eq!(fs_type(&labels), Some(FsType::Xfs));
@@ -488,6 +517,7 @@ mod tests {
             ("minReplicas", "6", "1 to 5"),
             (FS_TYPE, "btrfs", "ext4, xfs"),
             ("blockSize", "1024", "512, 4096"),
+            ("frontend", "loop", "nbd, ublk"),
             ("placement", "near", "spread, local"),
             ("encryption", "luks1", "none, luks2"),
             ("encryption", "true", "none, luks2"),

@@ -13,10 +13,11 @@ pub const DRIVER: &str = "csi.ashlar.io";
 /// Prefix of what the driver keeps in a volume's labels.
 const LABEL: &str = "csi.ashlar.io/";
 /// What the node service reads from a volume's attributes, under the same names as in the labels.
-const ATTRIBUTES: [&str; 7] = [
+const ATTRIBUTES: [&str; 8] = [
     "fsType",
     "mkfsOptions",
     "blockSize",
+    "frontend",
     ENCRYPTION,
     "encryptionDiscard",
     SHARE_SERVER,
