@@ -16,7 +16,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::attach::{AttachNode, LOAD};
 use super::cluster::Cluster;
 use super::tools::{binary, place, wait_until};
-use super::uml::Network;
+use super::uml::{Kernel, Network};
 
 /// A running csi-driver; killed when dropped.
 pub struct Driver {
@@ -173,6 +173,14 @@ impl CsiNode {
     /// # Panics
     /// If it does not come up.
     pub fn boot(network: &Network, cluster: &Cluster, number: u32) -> Self {
+        Self::boot_on(Kernel::selected(), network, cluster, number)
+    }
+
+    /// As [`Self::boot`], on a given kernel.
+    ///
+    /// # Panics
+    /// If it does not come up.
+    pub fn boot_on(kernel: Kernel, network: &Network, cluster: &Cluster, number: u32) -> Self {
         let share = cluster.scratch(&format!("node{number}"));
         std::fs::create_dir_all(&share).expect("share");
         for program in ["csi-driver", "ashlar-csi-call"] {
@@ -181,7 +189,7 @@ impl CsiNode {
         let name = format!("node-{number}");
         // As kubelet has it: what is mounted in one place is seen in all.
         let prepare = format!("{LOAD}\nmount --make-rshared /\n");
-        let attach = AttachNode::boot_with(network, cluster, number, &name, &prepare);
+        let attach = AttachNode::boot_on(kernel, network, cluster, number, &name, &prepare);
         let mut node = Self {
             attach,
             name,

@@ -585,6 +585,8 @@ fn a_kernel_without_nbd_says_so_and_loop_devices_work() {
         text.contains("modprobe nbd") && text.contains("--device loop"),
         "{text}"
     );
+    let text = node.refused("attach data --device ublk");
+    assert!(text.contains("ublk is not available"), "{text}");
     let made = node.json("attach data --device loop");
     assert_eq!(
         (&made["kind"], &made["device"]),

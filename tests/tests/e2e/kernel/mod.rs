@@ -3,3 +3,4 @@
 mod congestion;
 mod devices;
 mod postgres;
+mod ublk;
