@@ -18,6 +18,7 @@
 //!   connect again.
 //! - Replies go only to volumes that use the link.
 
+mod local;
 mod progress;
 mod tickets;
 mod tls;
@@ -252,10 +253,10 @@ impl Links {
         };
         self.timers.insert(disk, now.after(CONNECT_TIMEOUT));
         let socket = self.local_sockets.as_ref().filter(|_| !link.shun_local);
-        let socket = socket.map(|dir| dir.join(format!("{disk}.sock")));
+        let socket = socket.and_then(|dir| local::socket(dir, disk, &link.address));
         link.local = false;
         link.node = None;
-        if let Some(socket) = socket.filter(|socket| socket.exists()) {
+        if let Some(socket) = socket {
             let conn = reactor.connect_unix(&socket);
             link.local = true;
             link.state = State::Connecting(conn);
@@ -352,6 +353,10 @@ impl Links {
         let was_up = matches!(link.state, State::Up(_));
         // A socket file may be all that is left of a daemon: then the network decides.
         link.shun_local = link.local && !was_up;
+        if link.local && matches!(link.state, State::Connecting(_)) && !link.users.is_empty() {
+            // TCP follows in the same attempt, so every attempt starts with the socket.
+            return self.start(now, reactor, disk);
+        }
         if was_up && !link.users.is_empty() {
             tracing::warn!(%disk, address = link.address, why, "lost the connection to a disk");
         } else {
