@@ -84,7 +84,7 @@ if .ci/kubernetes-schemas.sh "$out/schemas"; then
         kubeconform -skip SnapshotMetadataService -strict -summary -schema-location "$out/schemas/{{ .ResourceKind }}{{ .KindSuffix }}.json" "$@"
     }
     conform "$out/default.yaml" "$out/full.yaml" "$out/full-ipv6.yaml" "$out/quick.yaml" "$out/oldest.yaml" \
-        "$out/own-certificates.yaml" "$out/insecure.yaml" "$out/reused.yaml" || fail "kubeconform"
+        "$out/own-certificates.yaml" "$out/insecure.yaml" "$out/reused.yaml" $chart/examples/*.yaml || fail "kubeconform"
     ok "kubeconform -strict, custom resources included"
     sed 's/maxSurge/maxSurges/' "$out/default.yaml" >"$out/wrong.yaml"
     if conform "$out/wrong.yaml" >/dev/null; then fail "kubeconform accepts a misspelt field"; fi
@@ -121,6 +121,8 @@ refused "shareSecret" --set storageClasses[0].name=x,storageClasses[0].parameter
 refused "secretName" --set storageClasses[0].name=x,storageClasses[0].parameters.pool=a,storageClasses[0].encryption.discard=true
 refused "disks" --set 'storage.groups[0].name=x,storage.groups[0].nodeSelector.a=b,storage.groups[0].disks={sdb}'
 refused "updateStrategy" --set storage.updateStrategy=Recreate
+refused "stored" --set storage.sizing.stored=30
+refused "ioThreads" --set nbdClient.ioThreads=many
 refused "digest" --set image.node.digest=latest
 refused "cannot be stored on" --set storageClasses[0].name=x,storageClasses[0].default=true,storageClasses[0].parameters.pool=a
 refused "kubeletDir" --set csi.kubeletDir=var/lib/kubelet
@@ -152,7 +154,7 @@ python3 .ci/chart_upgrades.py $chart $version "$out/default.yaml" || fail "upgra
 ok "an upgrade that would break what runs is refused, by what is in the cluster"
 
 python3 .ci/chart_settings.py $chart $version || fail "settings"
-ok "hooks, accounts, network policies and scheduling follow the values"
+ok "hooks, accounts, network policies, scheduling, threads and memory follow the values"
 
 # --- metrics ---
 python3 .ci/chart_metrics.py docs/reference/metrics.md "$out/full.yaml" "$out" || fail "metrics of rules and dashboards"
@@ -182,9 +184,13 @@ for wrong in 's/--capacity-ownerref-level/--capacity-owner-level/' 's/--data-lis
 done
 ok "every flag and path is known to the programs"
 
+command -v fio >/dev/null || skip "the fio Job and the chart's pods: there is no fio"
+python3 .ci/chart_fio.py $chart/examples/fio.yaml "$out" || fail "the fio Job"
+ok "the fio Job measures a file, and fails if fio does"
+
 # --- the pods run ---
 unshare --net --pid --mount-proc --fork ip link add br0 type bridge 2>/dev/null || skip "the chart's pods: no namespaces"
-render pods --is-upgrade --set backups.enabled=true --set 'metadata.persistence.type=hostPath,metadata.persistence.hostPath.nodes={node-1,node-2,node-3}' \
+render pods --is-upgrade --set backups.enabled=true,storage.dataTls=true --set 'metadata.persistence.type=hostPath,metadata.persistence.hostPath.nodes={node-1,node-2,node-3}' \
     --set 'storage.disks={/dev/disk/by-id/nvme-MODEL_*},storage.exclude={/dev/nvme2n1}' || fail "$(cat "$out/pods.err")"
 python3 .ci/chart_pods.py "$programs" "$out/pods.yaml" || fail "the pods"
 ok "the rendered pods run with the real programs"

@@ -13,6 +13,7 @@ import http.client
 import json
 import os
 import re
+import select
 import shlex
 import signal
 import socket
@@ -21,6 +22,9 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
+from contextlib import chdir
+from copy import deepcopy
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -215,6 +219,51 @@ class Pod:
         assert self.process.wait(LIMIT_SECONDS) == 0, f"{self.name} failed at SIGTERM"
 
 
+def check_local_sockets(machine: Machine, storage: list[Pod], ashlar: Callable[..., Any]) -> None:
+    """Serves a volume from node 1's client pod. It is an export, which needs no kernel module."""
+    workload = machine.objects["DaemonSet", "ashlar-export"] = deepcopy(machine.objects["DaemonSet", "ashlar-nbd-client"])
+    (container,) = workload["spec"]["template"]["spec"]["containers"]
+    container["command"][1:] = ["serve", "--volume=first", "--socket=/run/ashlar/first.sock"]
+    container["args"] = [a for a in container["args"] if a.startswith(("--node=", "--local-sockets="))]
+    daemon = machine.objects["DaemonSet", "ashlar-storage-default"]["spec"]["template"]["spec"]["containers"][0]
+    run = machine.host_path(1, "/run/ashlar")
+
+    def is_connected(selector: list[str]) -> bool:
+        return bool(subprocess.check_output(["ss", "--net=node-1", "--no-header", *selector]))
+
+    def transfer(*commands: str) -> None:
+        command = ["qemu-io", "--format=raw", *(f"--cmd={c}" for c in commands), "nbd+unix:///first?socket=first.sock"]
+        subprocess.run(command, cwd=run, stdout=subprocess.DEVNULL, check=True, timeout=LIMIT_SECONDS)
+
+    # A rejected copy of node 2's disk would have this socket on node 1.
+    (remote,) = machine.host_path(2, "/run/ashlar/disks").iterdir()
+    with socket.socket(socket.AF_UNIX) as copy:
+        # The full path may be too long for a socket.
+        with chdir(run / "disks"):
+            copy.bind(remote.name)
+        copy.listen()
+        ashlar("volume", "publish", "first", "--node=node-1")
+        export = Pod(machine, "DaemonSet", "export", 1)
+        wait_until("the volume is exported", (run / "first.sock").exists)
+        transfer("write -P 1 0 1M")
+        assert not select.select([copy], [], [], 0)[0], "the client connected to a copy of a remote disk"
+    unix, tcp = ["--unix", "src", "/run/ashlar/disks/*"], ["--tcp", "dst", f"{address(1)}:7301"]
+    wait_until("the client uses the unix socket", partial(is_connected, unix))
+
+    # A restart, a rollback to a chart without the flag, which leaves a stale socket, and an upgrade.
+    current = daemon["args"]
+    released = [a for a in current if not a.startswith("--local-sockets=")]
+    for pattern, (arguments, transport) in enumerate([(current, unix), (released, tcp), (current, unix)], start=1):
+        storage[0].delete()
+        daemon["args"] = arguments
+        storage[0] = Pod(machine, "DaemonSet", "storage-default", 1)
+        transfer(f"read -P {pattern} 0 1M", f"write -P {pattern + 1} 0 1M")
+        storage[0].wait_ready()
+        wait_until(f"the client reconnects with {transport[0]}", partial(is_connected, transport))
+    export.delete()
+    print("ok: a client reaches only its own node's disk by unix socket, across restarts and a rollback")
+
+
 def check_release(machine: Machine) -> None:
     def hook(name: str) -> int:
         return Pod(machine, "Job", name, 1).process.wait(LIMIT_SECONDS)
@@ -277,6 +326,8 @@ def check_release(machine: Machine) -> None:
         storage[0].assert_stays_unready()
     storage[0].wait_ready()
     print("ok: a new storage pod is not ready while its disk is locked")
+
+    check_local_sockets(machine, storage, ashlar)
 
     members[2].delete()
     assert hook("post-install") == 0

@@ -57,6 +57,39 @@ def check_disks() -> None:
     expect("resync wait", "--resync-wait=7200" in storage["containers"][0]["args"], True)
 
 
+def check_threads() -> None:
+    def flags(*settings: str) -> list[str]:
+        release = render(*settings)
+        pods = [pod(release, "DaemonSet", name) for name in ("storage-default", "nbd-client")]
+        return [a for spec in pods for a in spec["containers"][0]["args"] if "threads" in a or "cache" in a]
+
+    expect("automatic sizes", flags(), [])
+    given = flags("storage.cacheMiBPerDisk=64", "storage.ioThreads=0", "nbdClient.threads=3", "nbdClient.ioThreads=2")
+    expect("given sizes", given, ["--cache-mib=64", "--io-threads=0", "--threads=3", "--io-threads=2"])
+
+
+def check_memory() -> None:
+    large = ["sizing.disks=4", "sizing.stored=100Ti", "sizing.nodeMemory=256Gi"]
+    groups = [f"groups[{n}].{key}=g{n}" for n in (0, 1) for key in ("name", "nodeSelector.group")]
+    for settings, requests in [
+        ([], ["512Mi"]),
+        (large, [f"{4 * (128 + 1024) + 25600}Mi"]),
+        ([*large, "cacheMiBPerDisk=64"], [f"{4 * (128 + 64) + 25600}Mi"]),
+        ([*large, "resources.limits.memory=64Gi"], [f"{4 * (128 + 256) + 25600}Mi"]),
+        ([*large, "resources.limits.memory=1.5G"], ["1430Mi"]),
+        ([*large, "resources.limits.memory=1073741824"], ["1024Mi"]),
+        ([*large, "resources.requests.memory=3Gi"], ["3Gi"]),
+        (["resources.requests.memory=null", "resources.limits.memory=2Gi"], [None]),
+        (["resources=null"], [None]),
+        ([*groups, "sizing.disks=2", "groups[0].sizing.stored=2Ti"], ["1024Mi", "768Mi"]),
+        ([*groups, "groups[0].resources.limits.memory=2Gi"], [None, "512Mi"]),
+    ]:
+        release = render(*(f"storage.{setting}" for setting in settings))
+        sets = [o for (kind, name), o in release.items() if kind == "DaemonSet" and "-storage-" in name]
+        resources = [o["spec"]["template"]["spec"]["containers"][0]["resources"] for o in sets]
+        expect(f"memory with {settings}", [r.get("requests", {}).get("memory") for r in resources], requests)
+
+
 def check_accounts() -> None:
     names = {"nbdClient": "nbd-client", "csiNode": "csi-node", "csiController": "csi-controller"}
     names |= {name: name for name in ("metadata", "storage", "hooks", "backup")}
@@ -134,7 +167,7 @@ def check_backups() -> None:
 
 for check in (
     check_pod_failover, check_shares, check_hooks, check_disks, check_accounts, check_network_policies,
-    check_scheduling, check_backups,
+    check_scheduling, check_backups, check_threads, check_memory,
 ):
     check()
 for problem in problems:

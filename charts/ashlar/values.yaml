@@ -141,8 +141,10 @@ storage:
   dataTls: false
   # Host directory with the node's identity and disk list. Cannot change after install.
   dataDir: /var/lib/ashlar/daemon
-  # Page metadata cache per disk.
-  cacheMiBPerDisk: 128
+  # Page metadata (sector) cache per disk. `auto` follows the memory limit, or the node's memory.
+  cacheMiBPerDisk: auto
+  # Extra threads per disk for socket copies, TLS and WAL writes. `auto` follows the CPU limit, or the node's CPUs.
+  ioThreads: auto
   # Limit of rebuild traffic to a disk per second, such as `200MiB`. "0" is unlimited.
   rebuildBandwidth: "0"
   # In a rolling update, time without progress after which a node stops waiting for replicas of detached volumes, and
@@ -162,8 +164,8 @@ storage:
   # Host directories that hold file-backed disks, for tests.
   extraHostPaths: []
   # Node groups, one DaemonSet each. A node must match at most one. A group's `disks` and `exclude` (even if empty),
-  # `tolerations` and `resources` override those of `storage`. Its `labels` feed failure domains and pool selectors.
-  # Kubernetes 1.35 and newer supplies the zone; before that, set `topology.kubernetes.io/zone` in `labels`.
+  # `tolerations`, `sizing` and `resources` override those of `storage`. Its `labels` feed failure domains and pool
+  # selectors. Kubernetes 1.35 and newer supplies the zone; before that, set `topology.kubernetes.io/zone` in `labels`.
   groups:
     - name: default
       nodeSelector:
@@ -171,11 +173,19 @@ storage:
       labels: {}
       tolerations: []
       resources: {}
-  # Sized for one 1 TiB disk. Allow 250 MiB per disk plus 100 to 450 MiB per TiB, depending on snapshots.
+  # The largest storage node, for a memory request of `auto`. See docs/install/requirements.md.
+  sizing:
+    # Number of disks.
+    disks: 1
+    # Data on all of its disks, with snapshots. Give their capacity if they may fill, such as `120T`.
+    stored: 1Ti
+    # Installed memory, which determines an `auto` cache if there is no memory limit.
+    nodeMemory: 32Gi
+  # Resource requests and limits. A memory request of `auto` follows `sizing`, up to the memory limit.
   resources:
     requests:
       cpu: 500m
-      memory: 512Mi
+      memory: auto
   # Tolerations.
   tolerations: []
   # Node affinity, in addition to each group's nodeSelector.
@@ -199,10 +209,12 @@ pool:
 nbdClient:
   # Host directory that records attachments across restarts. Cannot change after install.
   stateDir: /var/lib/ashlar/nbd
-  # Host directory of the socket for the CSI driver.
+  # Host directory of the sockets for the CSI driver and for the node's own disks.
   runDir: /run/ashlar
-  # Reactor threads, over which volumes are spread.
-  threads: 1
+  # Reactor threads, over which volumes are spread. `auto` follows the limits, or the node's CPUs.
+  threads: auto
+  # Extra threads per reactor thread for socket copies and TLS. `auto` follows the CPU limit, or the node's CPUs.
+  ioThreads: auto
   # Resource requests and limits.
   resources:
     requests:

@@ -29,6 +29,8 @@ metadata:
   podAnnotations: { example.com/a: b }
 storage:
   dataTls: true
+  cacheMiBPerDisk: 512
+  ioThreads: 2
   rebuildBandwidth: 200MiB
   extraHostPaths: [/var/lib/stone/disks]
   nodeAffinity:
@@ -45,8 +47,9 @@ storage:
     - name: files
       nodeSelector: { disks: files }
       disks: [/var/lib/stone/disks/*]
+      sizing: { disks: 4, stored: 120T, nodeMemory: 256Gi }
 pool: { name: fast, replicas: 5, failureDomain: zone }
-nbdClient: { stateDir: /var/lib/stone/nbd, runDir: /run/stone, threads: 4, nodeSelector: { volumes: "yes" } }
+nbdClient: { stateDir: /var/lib/stone/nbd, runDir: /run/stone, threads: 4, ioThreads: 0, nodeSelector: { volumes: "yes" } }
 csi:
   driverName: stone.example.com
   kubeletDir: /var/lib/k0s/kubelet

@@ -90,6 +90,11 @@ imagePullSecrets:
 {{- if eq .Values.ipFamily "IPv6" -}}[$(POD_IP)]{{- else -}}$(POD_IP){{- end -}}
 {{- end -}}
 
+{{/* The host directory in which a storage daemon serves its disks to the node's client. */}}
+{{- define "ashlar.localSockets" -}}
+{{ .Values.nbdClient.runDir }}/disks
+{{- end -}}
+
 {{- define "ashlar.priorityClass" -}}
 {{- $root := index . 0 -}}
 {{- $which := index . 1 -}}

@@ -46,7 +46,13 @@ spec:
           command: [/usr/local/bin/nbd-client, node]
           args:
             - --node=$(NODE_NAME)
-            - --threads={{ $n.threads }}
+            {{- with include "ashlar.sizeFlag" (list "--threads" $n.threads) }}
+            {{ . }}
+            {{- end }}
+            {{- with include "ashlar.sizeFlag" (list "--io-threads" $n.ioThreads) }}
+            {{ . }}
+            {{- end }}
+            - --local-sockets={{ include "ashlar.localSockets" . }}
             - --share-ip=$(POD_IP)
             - --state-dir={{ $n.stateDir }}
             - --socket={{ $n.runDir }}/nbd.sock

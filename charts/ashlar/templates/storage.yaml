@@ -93,6 +93,8 @@ spec:
               mountPath: /dev
             - name: data
               mountPath: {{ $s.dataDir }}
+            - name: sockets
+              mountPath: {{ include "ashlar.localSockets" $ }}
             - name: pod
               mountPath: /run/ashlar-pod
             {{- include "ashlar.tlsMount" $ | nindent 12 }}
@@ -114,7 +116,13 @@ spec:
             - --resync-wait={{ int64 $s.resyncWaitSeconds }}
             - --admin-listen={{ include "ashlar.own" $ }}:{{ $s.adminPort }}
             - --data-listen={{ include "ashlar.own" $ }}:{{ $s.dataPort }}
-            - --cache-mib={{ $s.cacheMiBPerDisk }}
+            - --local-sockets={{ include "ashlar.localSockets" $ }}
+            {{- with include "ashlar.sizeFlag" (list "--cache-mib" $s.cacheMiBPerDisk) }}
+            {{ . }}
+            {{- end }}
+            {{- with include "ashlar.sizeFlag" (list "--io-threads" $s.ioThreads) }}
+            {{ . }}
+            {{- end }}
             - --rebuild-bandwidth={{ $s.rebuildBandwidth }}
             {{- if $s.dataTls }}
             - --data-tls
@@ -149,7 +157,7 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 30
           resources:
-            {{- toYaml (default $s.resources $group.resources) | nindent 12 }}
+            {{- include "ashlar.storageResources" (list $s $group) | nindent 12 }}
           volumeMounts: *storageMounts
       volumes:
         - name: dev
@@ -159,6 +167,10 @@ spec:
         - name: data
           hostPath:
             path: {{ $s.dataDir }}
+            type: DirectoryOrCreate
+        - name: sockets
+          hostPath:
+            path: {{ include "ashlar.localSockets" $ }}
             type: DirectoryOrCreate
         - name: pod
           emptyDir:
