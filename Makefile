@@ -6,9 +6,11 @@ CHAOS ?= --seconds 3600
 DEMO_PROGRAMS := -p metadata-raft -p storage-daemon -p nbd-client -p ashlar-cli -p ashlar-bench
 PROGRAMS := $(DEMO_PROGRAMS) -p csi-driver
 CLUSTER = $(TARGET)/debug/ashlar-kubernetes --tools "$$(.ci/install-go-tools.sh --directory)" --directory $(TARGET)/kubernetes
+# Ceph is absent on a machine without apt.
+CONTENDERS = --baseline $(TARGET)/baseline $$([ ! -d $(TARGET)/ceph ] || echo --ceph $(TARGET)/ceph)
 
 .DEFAULT_GOAL := help
-.PHONY: help build demo check test test-long docs sim fuzz chaos kubernetes conformance kubernetes-setup bench bench-quick bench-csi images fmt clean-dev
+.PHONY: help build demo check test test-long docs sim fuzz chaos kubernetes conformance kubernetes-setup bench bench-quick bench-setup bench-csi images fmt clean-dev
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -55,13 +57,16 @@ kubernetes-setup: build
 	$(CARGO) build --locked -p ashlar-kubernetes
 	@.ci/kubernetes.sh $(BIN) >/dev/null
 
-bench: build ## Run all benchmarks, with results in bench/out
-	@.ci/install-tools.sh demo
-	@$(BIN)/ashlar-bench run
+bench: bench-setup ## Run all benchmarks, against Ceph, qemu-nbd and release 0.1.0, with results in bench/out
+	@$(BIN)/ashlar-bench run $(CONTENDERS)
 
-bench-quick: build ## Run short benchmarks, whose figures are only rough
+bench-quick: bench-setup ## Run short benchmarks, whose figures are only rough
+	@$(BIN)/ashlar-bench run --quick $(CONTENDERS)
+
+bench-setup: build
 	@.ci/install-tools.sh demo
-	@$(BIN)/ashlar-bench run --quick
+	@.ci/install-ceph.sh $(TARGET)/ceph
+	@.ci/build-old-release.sh $(TARGET)/baseline release
 
 bench-csi: build ## Benchmark the CSI driver with 1,000 volumes
 	@$(BIN)/ashlar-bench csi

@@ -7,6 +7,7 @@
 #   kubernetes: what `make kubernetes` and `make conformance` need; lint: what `make check` needs
 #        .ci/install-tools.sh extract DIRECTORY PACKAGE...
 #   extract: puts the files of packages into the directory, for their programs: nothing is installed, and no service started
+#        .ci/install-tools.sh install PACKAGE...
 set -eu
 
 demo="fio libnbd-bin qemu-utils"
@@ -29,12 +30,16 @@ images) packages=$images ;;
 kubernetes) packages=$kubernetes ;;
 lint) packages=$lint ;;
 all) packages=$all ;;
+install)
+    shift
+    packages=$*
+    ;;
 extract)
     extracted=${2:?directory}
     shift 2
     packages=$*
     ;;
-*) echo "usage: $0 [demo|images|kubernetes|lint|extract DIRECTORY PACKAGE...]" >&2; exit 2 ;;
+*) echo "usage: $0 [demo|images|kubernetes|lint|install PACKAGE...|extract DIRECTORY PACKAGE...]" >&2; exit 2 ;;
 esac
 
 is_present() {

@@ -19,7 +19,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 use scenarios::{
-    costs, csi, demo, multi_attach, neighbours, overhead, rebuild, scale, snapshots, speed,
+    compare, costs, csi, demo, multi_attach, neighbours, overhead, rebuild, scale, snapshots, speed,
 };
 
 /// Run the Ashlar demo and benchmarks
@@ -36,9 +36,11 @@ enum Command {
     /// Kill and freeze processes while a replicated volume is under load. Exits with 0 only if all
     /// checks pass
     Demo(demo::DemoArgs),
-    /// Compare I/O performance with the raw disk and qemu-nbd, measure CPU and memory use, then run
-    /// all other benchmarks except `costs`
+    /// Run `compare` on disk and on tmpfs, measure memory and failover, then run all other
+    /// benchmarks except `costs`
     Run(speed::RunArgs),
+    /// Compare I/O performance and CPU cost with raw files, qemu-nbd, Ceph RBD and release 0.1.0
+    Compare(compare::CompareArgs),
     /// Measure CSI latency while creating, publishing, listing, unpublishing and deleting volumes
     Csi(csi::CsiArgs),
     /// Measure snapshot and clone creation time, and the effect of snapshots on I/O
@@ -62,6 +64,7 @@ fn main() -> ExitCode {
     let result = match Cli::parse().command {
         Command::Demo(args) => demo::run(&args),
         Command::Run(args) => speed::run(&args),
+        Command::Compare(args) => compare::run(&args),
         Command::Csi(args) => csi::run(&args),
         Command::Snapshots(args) => snapshots::run(&args),
         Command::Healing(options) => rebuild::run(&options),

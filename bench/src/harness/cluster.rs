@@ -1,4 +1,4 @@
-//! A development cluster and its clients, run from the binaries of this build.
+//! A development cluster and its clients.
 
 use std::io::Read as _;
 use std::os::unix::net::UnixStream;
@@ -12,6 +12,7 @@ use serde_json::Value;
 use tokio::runtime::Runtime;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::harness::programs::Programs;
 use crate::host::disk_idle;
 
 /// First bytes of every NBD server.
@@ -27,21 +28,23 @@ const TRACES: &str = "ASHLAR_TRACES";
 /// Ending of the directories whose data nobody needs to look at.
 const DONE: &str = "done";
 
-/// The path of a program of this build, which lies beside this one.
-pub fn program(name: &str) -> Result<PathBuf> {
-    let path = std::env::current_exe()?.with_file_name(name);
-    if !path.is_file() {
-        bail!(
-            "{} is missing: build the whole workspace (`make build`)",
-            path.display()
-        );
-    }
-    Ok(path)
+/// How a client reaches the disks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Transport {
+    /// Unix sockets for local disks, and TCP for the others.
+    Unix,
+    /// Loopback TCP.
+    Tcp,
 }
 
 /// Runs the `ashlar` command on the cluster in a directory and reads its JSON.
-fn ashlar(directory: &Path, arguments: &[&str], traces: Option<&str>) -> Result<Value> {
-    let program = program("ashlar")?;
+fn ashlar(
+    programs: &Programs,
+    directory: &Path,
+    arguments: &[&str],
+    traces: Option<&str>,
+) -> Result<Value> {
+    let program = programs.path("ashlar")?;
     let output = Command::new(&program)
         .env_remove("ASHLAR_METADATA")
         .env_remove(TRACES)
@@ -67,7 +70,12 @@ pub fn delete(work: &Path, all: bool) -> Result<()> {
         let directory = entry?.path();
         let done = directory.extension().is_some_and(|ending| ending == DONE);
         if (all || done) && directory.join("cluster.json").exists() {
-            ashlar(&directory, &["dev", "down", "--purge"], None)?;
+            ashlar(
+                &Programs::own()?,
+                &directory,
+                &["dev", "down", "--purge"],
+                None,
+            )?;
         }
     }
     Ok(())
@@ -92,6 +100,7 @@ fn gather_sockets(directory: &Path) -> Result<PathBuf> {
 /// [`Cluster::discard_data`], until all is measured.
 #[derive(Debug)]
 pub struct Cluster {
+    programs: Programs,
     directory: PathBuf,
     /// Addresses of the metadata members, with commas.
     pub metadata: String,
@@ -106,12 +115,22 @@ impl Cluster {
     /// A cluster to be measured, in the directory `name` of `work`. Its daemons are on one machine and so are its clients, who reach
     /// every disk over a unix socket: what loopback costs is not what a network costs.
     pub fn measured(work: &Path, name: &str, options: &[&str]) -> Result<Self> {
+        Self::measured_with(Programs::own()?, work, name, options)
+    }
+
+    /// As [`Self::measured`], from the binaries of any build.
+    pub fn measured_with(
+        programs: Programs,
+        work: &Path,
+        name: &str,
+        options: &[&str],
+    ) -> Result<Self> {
         let space = rustix::fs::statvfs(work)?;
         if space.f_bavail * space.f_frsize < ROOM_MIN {
             delete(work, false)?;
             disk_idle::wait(work);
         }
-        let mut cluster = Self::up(&work.join(name), options)?;
+        let mut cluster = Self::start(programs, &work.join(name), options)?;
         cluster.sockets = gather_sockets(&cluster.directory)?;
         Ok(cluster)
     }
@@ -133,7 +152,12 @@ impl Cluster {
     /// Removes what an earlier run left in the directory, and starts a new cluster there. To its clients only the first daemon is on
     /// their machine.
     pub fn up(directory: &Path, options: &[&str]) -> Result<Self> {
+        Self::start(Programs::own()?, directory, options)
+    }
+
+    fn start(programs: Programs, directory: &Path, options: &[&str]) -> Result<Self> {
         let mut cluster = Self {
+            programs,
             directory: directory.to_owned(),
             metadata: String::new(),
             sockets: directory.join("run/node-1"),
@@ -169,7 +193,12 @@ impl Cluster {
 
     /// Runs the `ashlar` command and reads its JSON.
     pub fn ashlar(&self, arguments: &[&str]) -> Result<Value> {
-        ashlar(&self.directory, arguments, self.traces.as_deref())
+        ashlar(
+            &self.programs,
+            &self.directory,
+            arguments,
+            self.traces.as_deref(),
+        )
     }
 
     /// All is well, nobody needs to look at the data: [`delete`] may have them, once the cluster is dropped. (Not earlier: deleting
@@ -273,10 +302,18 @@ pub struct Server {
 impl Server {
     /// Starts a program; what it says goes to `log`.
     pub fn start(program: &Path, arguments: &[String], log: &Path) -> Result<Self> {
+        let mut command = Command::new(program);
+        command.args(arguments);
+        Self::spawn(command, log)
+    }
+
+    /// Starts a prepared command, with its output in `log`.
+    pub fn spawn(mut command: Command, log: &Path) -> Result<Self> {
+        let program = PathBuf::from(command.get_program());
         let file = std::fs::File::create(log)?;
-        let child = Command::new(program)
-            .args(arguments)
+        let child = command
             .env_remove(TRACES)
+            .env_remove("ASHLAR_LOCAL_SOCKETS")
             .stdin(Stdio::null())
             .stdout(file.try_clone()?)
             .stderr(file)
@@ -300,18 +337,26 @@ impl Server {
         exports: &[(String, PathBuf)],
         log: &Path,
     ) -> Result<Self> {
-        Self::client(cluster, exports, &[], log)
+        Self::client(cluster, exports, Transport::Unix, &[], log)
     }
 
     /// The same for one volume, which it shares with others of this machine.
     pub fn sharer(cluster: &Cluster, volume: &str, socket: &Path, log: &Path) -> Result<Self> {
         let exports = [(volume.to_owned(), socket.to_owned())];
-        Self::client(cluster, &exports, &["--share", "127.0.0.1:0"], log)
+        Self::client(
+            cluster,
+            &exports,
+            Transport::Unix,
+            &["--share", "127.0.0.1:0"],
+            log,
+        )
     }
 
-    fn client(
+    /// As [`Self::nbd_client`], with a choice of transport and more arguments.
+    pub fn client(
         cluster: &Cluster,
         exports: &[(String, PathBuf)],
+        transport: Transport,
         more: &[&str],
         log: &Path,
     ) -> Result<Self> {
@@ -322,9 +367,10 @@ impl Server {
             cluster.metadata.clone(),
             "--node".into(),
             "node-1".into(),
-            "--local-sockets".into(),
-            cluster.sockets.display().to_string(),
         ];
+        if transport == Transport::Unix {
+            arguments.push(format!("--local-sockets={}", cluster.sockets.display()));
+        }
         arguments.extend(more.iter().map(|argument| (*argument).to_owned()));
         if let Some(collector) = &cluster.traces {
             arguments.extend(["--traces".to_owned(), collector.clone()]);
@@ -334,7 +380,7 @@ impl Server {
             arguments.extend(["--volume".to_owned(), volume.clone()]);
             arguments.extend(["--socket".to_owned(), socket.display().to_string()]);
         }
-        let mut server = Self::start(&program("nbd-client")?, &arguments, log)?;
+        let mut server = Self::start(&cluster.programs.path("nbd-client")?, &arguments, log)?;
         for (_, socket) in exports {
             server.wait_nbd(socket, Duration::from_secs(20))?;
         }
@@ -353,7 +399,7 @@ impl Server {
             "--endpoint".into(),
             format!("unix://{}", socket.display()),
         ];
-        let mut server = Self::start(&program("csi-driver")?, &arguments, log)?;
+        let mut server = Self::start(&cluster.programs.path("csi-driver")?, &arguments, log)?;
         server.wait_for(socket, Duration::from_secs(20), |s| {
             UnixStream::connect(s).is_ok()
         })?;

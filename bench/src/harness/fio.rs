@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail};
 use serde::Deserialize;
 
+use crate::harness::ceph;
+
 /// Files of [`Target::Thrice`].
 const COPIES: u8 = 3;
 /// Time for a run besides what it is told to take. With a server that answers no more it would never end.
@@ -22,6 +24,8 @@ pub enum Target {
     File(PathBuf),
     /// The same with three files at once, in the directory where fio runs: what a disk has to do for three replicas, whoever asks it to.
     Thrice,
+    /// The image of the Ceph cluster in the directory where fio runs, through librbd.
+    Rbd,
     /// An export on a unix socket, by fio's nbd engine.
     Nbd {
         /// The socket.
@@ -47,6 +51,11 @@ impl Target {
                 "--group_reporting".into(),
                 "--filename_format=thrice-$jobnum.img".into(),
             ],
+            Self::Rbd => vec![
+                "--ioengine=rbd".into(),
+                format!("--pool={}", ceph::NAME),
+                format!("--rbdname={}", ceph::NAME),
+            ],
             Self::Nbd { .. } => vec!["--ioengine=nbd".into(), format!("--uri={}", self.uri())],
         }
     }
@@ -55,14 +64,14 @@ impl Target {
     pub fn copies(&self) -> f64 {
         match self {
             Self::Thrice => COPIES.into(),
-            Self::File(_) | Self::Nbd { .. } => 1.0,
+            Self::File(_) | Self::Rbd | Self::Nbd { .. } => 1.0,
         }
     }
 
-    /// The NBD URI; empty for files.
+    /// The NBD URI; empty for other targets.
     pub fn uri(&self) -> String {
         match self {
-            Self::File(_) | Self::Thrice => String::new(),
+            Self::File(_) | Self::Thrice | Self::Rbd => String::new(),
             Self::Nbd { socket, export } => {
                 format!("nbd+unix:///{export}?socket={}", socket.display())
             }
@@ -156,8 +165,10 @@ impl Running {
         // Buffers for a disk lie in huge pages, as a storage daemon's do: a virtual disk takes those at up to twice the speed of scattered ones.
         let is_direct = options.iter().any(|option| option == "--direct=1");
         let huge_pages = is_direct.then_some(("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1"));
+        let mut command = Command::new("fio");
+        ceph::configure(&mut command, directory);
         // Threads: a job that is a process of its own would outlive the one that is killed.
-        let child = Command::new("fio")
+        let child = command
             .arg("--thread")
             .arg("--output-format=json")
             .arg(format!("--output={}", output.display()))

@@ -46,9 +46,6 @@ pub const JOBS: [Job; 7] = [
 
 /// Those that a disk runs on three files at once, too: what three replicas ask of it.
 pub const JOBS_THRICE: [&str; 2] = ["write-1m-8", "write-flush-4k-1"];
-/// Large writes after which each of the three files is made durable: whoever is to survive that all replicas lose power has to keep
-/// everything until then, and Ashlar's client keeps 8 MiB.
-const DURABLE_AFTER: u32 = 8;
 
 /// What small writes begin with, unmeasured. A store that has rested has an empty log, and takes as much as goes into half of it without the
 /// work that is due for it: what counts is what it can do all the time. The flushes are for what comes after: else the first one that is
@@ -60,6 +57,9 @@ const WARM: Job = Job {
 /// Enough for half a log (a 32nd of the disk) at 12,000 writes per second.
 const WARM_SECONDS: u64 = 4;
 
+const SEQUENTIAL: [&str; 3] = ["--rw=write", "--bs=1M", "--iodepth=8"];
+const RANDOM: [&str; 4] = ["--rw=randwrite", "--bs=4k", "--iodepth=32", "--norandommap"];
+
 impl Job {
     const fn new(id: &'static str, rw: &'static str, block_size: &'static str, depth: u32) -> Self {
         Self {
@@ -69,6 +69,16 @@ impl Job {
             depth,
             flush_after: 0,
         }
+    }
+
+    /// Whether it only reads.
+    pub fn is_read(&self) -> bool {
+        self.rw.ends_with("read")
+    }
+
+    /// Whether its writes go through Ashlar's WAL.
+    pub fn is_small_write(&self) -> bool {
+        self.rw == WARM.rw
     }
 
     fn options(&self, target: &Target, bytes: u64, seconds: u64) -> Vec<String> {
@@ -83,16 +93,12 @@ impl Job {
             "--time_based".into(),
             "--norandommap".into(),
         ]);
-        let is_large_thrice = matches!(target, Target::Thrice) && self.block_size == "1M";
-        let flush_after = match self.flush_after {
-            0 if is_large_thrice => DURABLE_AFTER,
-            asked => asked,
-        };
+        let flush_after = self.flush_after;
         if flush_after > 0 {
             // fio's nbd engine sends a flush for fsync and knows no fdatasync.
             let option = match target {
                 Target::File(_) | Target::Thrice => "--fdatasync",
-                Target::Nbd { .. } => "--fsync",
+                Target::Nbd { .. } | Target::Rbd => "--fsync",
             };
             options.push(format!("{option}={flush_after}"));
         }
@@ -119,7 +125,7 @@ impl Job {
         directory: &Path,
     ) -> Result<Measurement> {
         disk_idle::wait(directory);
-        if self.rw == WARM.rw {
+        if self.is_small_write() {
             warm(directory, target, bytes)?;
         }
         let runs = (0..runs).map(|_| self.run(target, bytes, seconds, directory));
@@ -127,7 +133,8 @@ impl Job {
         median(&runs).context("the job has no runs")
     }
 
-    fn run(
+    /// Runs the job at once, without waiting or warming up.
+    pub fn run(
         &self,
         target: &Target,
         bytes: u64,
@@ -138,7 +145,7 @@ impl Job {
         let jobs = fio::run(directory, self.id, &self.options(target, bytes, seconds))?;
         let busy = machine::busy_seconds()? - busy;
         let job = jobs.first().context("fio reported no job")?;
-        let direction = if self.rw.ends_with("read") {
+        let direction = if self.is_read() {
             &job.read
         } else {
             &job.write
@@ -202,22 +209,44 @@ pub fn median(rounds: &[Measurement]) -> Option<Measurement> {
 /// Writes all of a target, and then some blocks again: none is measured fresh.
 pub fn precondition(directory: &Path, name: &str, target: &Target, bytes: u64) -> Result<()> {
     println!("  preconditioning {name}");
-    let all = ["--rw=write", "--bs=1M", "--iodepth=8", "--refill_buffers"];
-    let again = [
-        "--rw=randwrite",
-        "--bs=4k",
-        "--iodepth=32",
-        "--norandommap",
-        "--time_based",
-        "--runtime=3",
-    ];
-    for part in [&all[..], &again[..]] {
-        let mut options = target.options();
-        options.extend(["--name=fill".to_owned(), format!("--size={bytes}")]);
-        options.extend(part.iter().map(|option| (*option).to_owned()));
-        fio::run(directory, "fill", &options)?;
-    }
-    Ok(())
+    write(directory, target, bytes, &SEQUENTIAL, &["--refill_buffers"])?;
+    write(
+        directory,
+        target,
+        bytes,
+        &RANDOM,
+        &["--time_based", "--runtime=3"],
+    )
+}
+
+/// Writes zeros to the first `bytes` of a target.
+pub fn zero(directory: &Path, target: &Target, bytes: u64) -> Result<()> {
+    write(directory, target, bytes, &SEQUENTIAL, &["--zero_buffers"])
+}
+
+/// Writes `amount` bytes as random blocks within the first `bytes`, and flushes them.
+pub fn scatter(directory: &Path, target: &Target, bytes: u64, amount: u64) -> Result<()> {
+    let amount = format!("--io_size={amount}");
+    let flush = format!("--fsync={}", WARM.flush_after);
+    write(directory, target, bytes, &RANDOM, &[&amount, &flush])
+}
+
+fn write(
+    directory: &Path,
+    target: &Target,
+    bytes: u64,
+    pattern: &[&str],
+    more: &[&str],
+) -> Result<()> {
+    let mut options = target.options();
+    options.extend(["--name=fill".to_owned(), format!("--size={bytes}")]);
+    options.extend(
+        pattern
+            .iter()
+            .chain(more)
+            .map(|option| (*option).to_owned()),
+    );
+    fio::run(directory, "fill", &options).map(drop)
 }
 
 #[cfg(test)]
@@ -250,13 +279,13 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_writes_three_times_makes_it_durable_as_clients_do() {
+    fn files_are_synced_only_in_jobs_that_flush() {
         let flushes = |job: usize, target| {
             let options = JOBS[job].options(&target, 1, 1);
             let found = options.iter().find(|o| o.starts_with("--fdatasync"));
             found.cloned()
         };
-        assert_eq!(flushes(4, Target::Thrice).as_deref(), Some("--fdatasync=8"));
+        assert_eq!(flushes(4, Target::Thrice), None);
         assert_eq!(flushes(6, Target::Thrice).as_deref(), Some("--fdatasync=1"));
         assert_eq!(flushes(4, Target::File("/x".into())), None);
     }

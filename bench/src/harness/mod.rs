@@ -1,6 +1,8 @@
 //! The cluster, the clients and the fio jobs that the scenarios use.
 
+pub mod ceph;
 pub mod cluster;
 pub mod fio;
 pub mod matrix;
+pub mod programs;
 pub mod series;

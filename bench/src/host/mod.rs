@@ -1,5 +1,6 @@
-//! Interference from the machine: CPU steal, and a busy or stalled disk.
+//! The machine: CPU steal, a busy or stalled disk, and scratch space in memory.
 
 pub mod cpu_steal;
 pub mod disk_idle;
 pub mod disk_stall;
+pub mod tmpfs;

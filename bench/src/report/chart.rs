@@ -16,9 +16,12 @@ const UNIT_PIXELS: f64 = 240.0;
 /// Ratios beyond this are drawn as this.
 const RATIO_MAX: f64 = 2.4;
 
-/// Draws the rows that have a ratio.
+/// Draws the rows that have a target for their ratio.
 pub fn draw(rows: &[Row], subtitle: &str, path: &Path) -> Result<()> {
-    let rows: Vec<&Row> = rows.iter().filter(|r| r.ratio.is_some()).collect();
+    let rows: Vec<&Row> = rows
+        .iter()
+        .filter(|r| r.ratio.is_some() && r.has_target())
+        .collect();
     let height = TOP + ROW_HEIGHT * rows.len() as u32 + 30;
     let root = SVGBackend::new(path, (WIDTH, height)).into_drawing_area();
     let failed = |e: DrawingAreaErrorKind<_>| anyhow!("cannot draw {}: {e}", path.display());
@@ -28,7 +31,7 @@ pub fn draw(rows: &[Row], subtitle: &str, path: &Path) -> Result<()> {
             .map_err(failed)
     };
     text(
-        "Ashlar with 3 replicas, relative to an unreplicated baseline",
+        "Ashlar with 3 replicas, relative to the reference of each target",
         (20, 12),
         22,
     )?;
@@ -64,7 +67,7 @@ pub fn draw(rows: &[Row], subtitle: &str, path: &Path) -> Result<()> {
     ))
     .map_err(failed)?;
     text(
-        "1 = baseline; green: target met; red: target missed",
+        "1 = reference; green: target met; red: target missed",
         (LEFT, bottom + 8),
         12,
     )?;

@@ -1,5 +1,6 @@
 //! One module per subcommand.
 
+pub mod compare;
 pub mod costs;
 pub mod csi;
 pub mod demo;

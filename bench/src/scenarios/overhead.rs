@@ -19,7 +19,6 @@ use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::rpc::metadata::metadata_client::MetadataClient;
 use opentelemetry_proto::tonic::collector::trace::v1 as otlp;
 use otlp::trace_service_server::{TraceService, TraceServiceServer};
-use rustix::fs::{Mode, OFlags};
 use serde::Serialize;
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
@@ -30,14 +29,14 @@ use tonic::{Request, Response, Status};
 use crate::harness::cluster::{Cluster, Server};
 use crate::harness::fio::Target;
 use crate::harness::matrix::{JOBS, Measurement, precondition};
+use crate::host::tmpfs;
 use crate::report::paired::{Compared, in_turns};
 use crate::report::{self, Options, Row, floor_row};
 
 const VOLUME: &str = "plain";
 const VOLUME_BYTES: u64 = 1 << 30;
 const DISK_SIZE: &str = "2GiB";
-/// A file system in memory, and what it has to have free for three disks.
-const MEMORY: &str = "/dev/shm";
+/// Space for three disks on tmpfs.
 const MEMORY_BYTES: u64 = 7 << 30;
 /// Operations per second with everything on, of those with everything off.
 const KEPT_MIN: f64 = 0.97;
@@ -116,11 +115,9 @@ pub fn run(options: &Options) -> Result<bool> {
 /// All of it, on a cluster of its own.
 pub fn measure(size: Size, work: &Path) -> Result<Report> {
     println!("overhead of QoS limits, tracing and the dashboard");
-    let memory = in_memory();
-    if memory.is_none() {
-        println!(
-            "  using the disk because {MEMORY} lacks free space or O_DIRECT; disk noise may hide a 3 % overhead"
-        );
+    let memory = tmpfs::directory(work, MEMORY_BYTES);
+    if let Err(error) = &memory {
+        println!("  using the disk, whose noise may hide a 3 % overhead: {error:#}");
     }
     let work = memory.as_ref().map_or(work, TempDir::path);
     let options = ["--disk-size", DISK_SIZE, "--scrub-interval", "0"];
@@ -161,15 +158,6 @@ pub fn measure(size: Size, work: &Path) -> Result<Report> {
         jobs: jobs.into(),
         spans,
     })
-}
-
-/// A directory in memory that can hold the disks.
-fn in_memory() -> Option<TempDir> {
-    let directory = tempfile::tempdir_in(MEMORY).ok()?;
-    let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::DIRECT;
-    rustix::fs::open(directory.path().join("probe"), flags, Mode::RUSR).ok()?;
-    let room = rustix::fs::statvfs(directory.path()).ok()?;
-    (room.f_bavail * room.f_frsize >= MEMORY_BYTES).then_some(directory)
 }
 
 struct Bench<'a> {

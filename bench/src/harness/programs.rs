@@ -1,0 +1,86 @@
+//! The binaries of one Ashlar build.
+
+use std::fs;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, ensure};
+
+/// A directory of binaries.
+#[derive(Clone, Debug)]
+pub struct Programs(PathBuf);
+
+impl Programs {
+    /// The build that this binary belongs to.
+    pub fn own() -> Result<Self> {
+        Ok(Self(std::env::current_exe()?.with_file_name("")))
+    }
+
+    /// Another build. Fails unless it can run a cluster and a client.
+    pub fn at(directory: &str) -> Result<Self> {
+        let programs = Self(std::path::absolute(directory)?);
+        for name in ["ashlar", "metadata-raft", "nbd-client", "storage-daemon"] {
+            programs.path(name)?;
+        }
+        Ok(programs)
+    }
+
+    /// The path of a binary, which must exist.
+    pub fn path(&self, name: &str) -> Result<PathBuf> {
+        let path = self.0.join(name);
+        ensure!(
+            path.is_file(),
+            "{} is missing; `make bench-setup` builds all binaries",
+            path.display()
+        );
+        Ok(path)
+    }
+
+    /// Fills the empty `directory` with the same build, whose daemons get `--cache-mib`.
+    ///
+    /// `ashlar dev` of release 0.1.0 cannot pass that flag. It starts the `storage-daemon` beside
+    /// its own resolved path, so it is copied next to a wrapper.
+    pub fn with_cache(&self, mib: u64, directory: &Path) -> Result<Self> {
+        fs::copy(self.path("ashlar")?, directory.join("ashlar"))
+            .with_context(|| format!("cannot copy ashlar to {}", directory.display()))?;
+        for name in ["metadata-raft", "nbd-client"] {
+            symlink(self.path(name)?, directory.join(name))?;
+        }
+        symlink(&self.0, directory.join("real"))?;
+        let wrapper = directory.join("storage-daemon");
+        let script = format!(
+            r#"#!/bin/sh
+[ "$1" != serve ] || set -- "$@" --cache-mib={mib}
+exec "${{0%/*}}/real/storage-daemon" "$@"
+"#
+        );
+        fs::write(&wrapper, script)?;
+        fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755))?;
+        Ok(Self(directory.to_owned()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![expect(clippy::unwrap_used, reason = "tests")]
+    use super::*;
+
+    #[test]
+    fn only_a_serving_daemon_gets_the_cache_size() {
+        let [real, wrapped] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let open = || Programs::at(real.path().to_str().unwrap());
+        for name in ["ashlar", "metadata-raft", "nbd-client", "storage-daemon"] {
+            let error = open().unwrap_err().to_string();
+            assert!(error.contains(&format!("{name} is missing")), "{error}");
+            symlink("/bin/echo", real.path().join(name)).unwrap();
+        }
+        let programs = open().unwrap().with_cache(4, wrapped.path()).unwrap();
+        let run = |command| {
+            let mut shell = std::process::Command::new("sh");
+            shell.arg(programs.path("storage-daemon").unwrap());
+            shell.arg(command).output().unwrap().stdout
+        };
+        assert_eq!(run("serve"), b"serve --cache-mib=4\n");
+        assert_eq!(run("format"), b"format\n");
+    }
+}
