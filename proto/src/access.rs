@@ -185,6 +185,7 @@ pub const PROCEDURES: &[Procedure] = &[
     changes("ashlar.metadata.v1.Metadata/StopScrubs", ADMINS),
     reads("ashlar.metadata.v1.Metadata/ListScrubs", ADMINS),
     reads("ashlar.metadata.v1.Metadata/ReportScrub", HOLDERS),
+    reads("ashlar.metadata.v1.Metadata/SaveScrub", HOLDERS),
     reads("ashlar.metadata.v1.Metadata/ReportActivity", HOLDERS),
     reads("ashlar.metadata.v1.Metadata/GetView", ADMINS),
     reads("ashlar.metadata.v1.Metadata/WatchVolumes", HOLDERS),

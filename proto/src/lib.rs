@@ -14,6 +14,7 @@ pub mod layers;
 pub mod limits;
 pub mod placement;
 pub mod replica_list;
+pub mod scrub;
 pub mod ticket;
 pub mod volume;
 pub mod wire;

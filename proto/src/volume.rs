@@ -12,6 +12,7 @@ use crate::ids::{
 use crate::layers::LayerList;
 use crate::limits::Limits;
 use crate::rpc::metadata as pb;
+use crate::scrub::ScrubCheckpoint;
 use crate::ticket::PublicKey;
 
 /// A replica as Raft knows it.
@@ -82,6 +83,8 @@ pub struct VolumeView {
     pub parent: Option<Parent>,
     /// Number of the scrub that the holder is to carry out (R8); 0: none.
     pub scrub: u64,
+    /// Where that scrub resumes; `None`: none is running, or the cluster records no checkpoints.
+    pub scrub_checkpoint: Option<ScrubCheckpoint>,
     /// What its users may ask for per second.
     pub limits: Limits,
     /// Clients that use it together; `None`: it is not shared.
@@ -289,6 +292,7 @@ impl VolumeView {
             layers,
             parent: parent.flatten(),
             scrub: volume.scrub_number,
+            scrub_checkpoint: volume.scrub_checkpoint.map(Into::into),
             limits: volume.limits.as_ref().map(Limits::from).unwrap_or_default(),
             sharing: volume.sharing.as_ref().map(Sharing::of).transpose()?,
             floor: floor(&volume.floor)?,

@@ -1,4 +1,4 @@
-//! Progress of running scrubs. A new leader learns it from the next report.
+//! Progress of running scrubs. A new leader shows their checkpoints until the next report.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -47,10 +47,19 @@ impl ScrubBoard {
         }
     }
 
-    /// The latest report of a volume's running scrub.
+    /// The latest report of a volume's running scrub, or else its checkpoint.
     pub fn progress(&self, state: &State, volume: VolumeId) -> Option<pb::ScrubReport> {
         let report = self.lock().progress.get(&volume).copied();
-        report.filter(|r| r.number == state.running_scrub(volume))
+        let number = state.running_scrub(volume);
+        report.filter(|r| r.number == number).or_else(|| {
+            let saved = state.scrub_checkpoint(volume).filter(|c| c.sequence > 0)?;
+            let size_bytes = state.volume(volume)?.size_bytes;
+            Some(pb::ScrubReport {
+                number,
+                progress_permille: saved.progress_permille(size_bytes).into(),
+                ..saved.totals.into()
+            })
+        })
     }
 
     /// Discards all progress, because further reports go to another leader.

@@ -15,6 +15,7 @@ use ashlar_proto::ids::{
 };
 use ashlar_proto::limits::Limits;
 use ashlar_proto::placement::Placement;
+use ashlar_proto::scrub::{self, ScrubCheckpoint};
 use ashlar_proto::ticket::PublicKey;
 use serde::{Deserialize, Serialize};
 
@@ -49,6 +50,21 @@ pub struct Command {
     pub request: RequestKey,
     /// What to do.
     pub operation: Operation,
+}
+
+/// See [`Operation::SaveScrub`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SaveScrub {
+    /// The volume.
+    pub volume: VolumeId,
+    /// Its primary.
+    pub client: ClientId,
+    /// Must be the volume's current epoch.
+    pub epoch: Epoch,
+    /// Must be the number of the running scrub.
+    pub number: u64,
+    /// The new checkpoint.
+    pub checkpoint: ScrubCheckpoint,
 }
 
 /// See [`Operation::EndScrub`].
@@ -386,6 +402,8 @@ pub enum Operation {
         /// The new floor.
         floor: Floor,
     },
+    /// Records where the next primary resumes a scrub.
+    SaveScrub(SaveScrub),
 }
 
 impl Operation {
@@ -470,6 +488,7 @@ impl Operation {
             | Self::DetachClient { .. }
             | Self::UpdateSchedule(_) => 2,
             Self::RaiseFloor { .. } => floor::LEVEL,
+            Self::SaveScrub(_) => scrub::CHECKPOINT_LEVEL,
         }
     }
 }

@@ -433,6 +433,10 @@ pub fn check_state(state: &State) -> Check {
         "index of running scrubs",
     )?;
     require(
+        (state.scrub_checkpoints.keys()).all(|v| state.scrubbing.contains(v)),
+        "a scrub checkpoint without a running scrub",
+    )?;
+    require(
         state
             .flatten_policies
             .keys()

@@ -34,6 +34,7 @@ use std::sync::Arc;
 use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{ClusterId, DiskId, Epoch, NodeId, PoolId, ReplicaState, VolumeId};
 use ashlar_proto::limits::Limits;
+use ashlar_proto::scrub::ScrubCheckpoint;
 
 pub use self::apply::apply;
 pub(crate) use self::apply::force_promote::already_in_sync;
@@ -50,7 +51,7 @@ pub use self::cluster::{
 pub use self::command::{
     Answer, Attacher, ChangeReplicas, CloneVolume, Command, CommitSnapshot, CreateVolume, EndScrub,
     NewSnapshot, OpenVolume, Operation, PromoteReplica, Refusal, RefusalCode, ReplicaChange,
-    RequestKey, ReserveSnapshots, Response,
+    RequestKey, ReserveSnapshots, Response, SaveScrub,
 };
 pub use self::dedup::{RecentAnswers, Remembered};
 pub use self::drain::{Part, Service};
@@ -128,6 +129,7 @@ pub struct State {
     promotions: BTreeMap<VolumeId, Vec<Promotion>>,
     /// Of volumes of which one was ever wanted.
     scrubs: BTreeMap<VolumeId, Scrub>,
+    scrub_checkpoints: BTreeMap<VolumeId, ScrubCheckpoint>,
     /// Of volumes that have any.
     limits: BTreeMap<VolumeId, Limits>,
     /// Of volumes on their way to another pool.
@@ -450,6 +452,7 @@ impl State {
         self.snapshots.remove_volume(volume.id);
         self.promotions.remove(&volume.id);
         self.scrubs.remove(&volume.id);
+        self.scrub_checkpoints.remove(&volume.id);
         self.scrubbing.remove(&volume.id);
         self.limits.remove(&volume.id);
         self.migrations.remove(&volume.id);

@@ -3,37 +3,20 @@
 //! Invariants:
 //! - A volume has at most one under way; numbers of one volume are never used twice.
 //! - Only the holder ends one, under its epoch and by its number: what a former holder found counts for nothing.
-//! - How far one is is not replicated. A new holder begins it anew.
+//! - Only a running scrub has a checkpoint. A delayed or repeated one never replaces a later one.
 
 use ashlar_proto::ids::VolumeId;
+pub use ashlar_proto::scrub::ScrubCounts;
+use ashlar_proto::scrub::{CHECKPOINT_LEVEL, ScrubCheckpoint};
 use serde::{Deserialize, Serialize};
 
 use super::apply::volume::not_current;
-use super::command::{Answer, EndScrub, Refusal, Response};
+use super::command::{Answer, EndScrub, Refusal, Response, SaveScrub};
 use super::volume::Volume;
 use super::{State, validate};
 
 /// The feature level from which on daemons care for volumes that have readers.
 const BESIDE_READERS: u32 = 2;
-
-/// What a complete scrub found; meanings as in `metadata.proto`.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
-pub struct ScrubCounts {
-    /// Bytes read and compared.
-    pub verified_bytes: u64,
-    /// Copies that were bad.
-    pub bad_blocks: u64,
-    /// Of those, rewritten.
-    pub repaired_blocks: u64,
-    /// Blocks of which replicas had different versions.
-    pub differing_blocks: u64,
-    /// Copies put back.
-    pub restored_blocks: u64,
-    /// Blocks that could not be mended.
-    pub unmended_blocks: u64,
-    /// Chunks left out.
-    pub skipped_chunks: u64,
-}
 
 /// The scrubs of a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
@@ -60,6 +43,13 @@ impl State {
     pub fn running_scrub(&self, volume: VolumeId) -> u64 {
         let scrub = self.scrub(volume);
         scrub.running.map_or(0, |_| scrub.number)
+    }
+
+    /// Where the running scrub resumes; `None`: none is running, or the feature level is too low.
+    pub fn scrub_checkpoint(&self, volume: VolumeId) -> Option<ScrubCheckpoint> {
+        let saved = self.scrub_checkpoints.get(&volume).copied();
+        (self.scrubbing.contains(&volume) && self.level().0 >= CHECKPOINT_LEVEL)
+            .then(|| saved.unwrap_or_default())
     }
 
     /// Volumes with a scrub under way.
@@ -123,6 +113,7 @@ impl State {
         };
         self.install(Volume::clone(&volume))?;
         self.restore_scrub(id, scrub);
+        self.scrub_checkpoints.remove(&id);
         Ok(())
     }
 
@@ -154,6 +145,26 @@ impl State {
                 };
                 self.put_scrub(*id, next)?;
             }
+        }
+        Ok(Answer::Done)
+    }
+
+    pub(super) fn save_scrub(&mut self, save: &SaveScrub) -> Response {
+        let volume = self.require_replicas(save.volume)?.clone();
+        if !volume.is_current(save.client, save.epoch) {
+            return Err(not_current(&volume, save.client, save.epoch));
+        }
+        let is_running = self.running_scrub(save.volume) == save.number;
+        let Some(saved) = self.scrub_checkpoint(save.volume).filter(|_| is_running) else {
+            return Err(Refusal::precondition(format!(
+                "cannot save a checkpoint: scrub {} of volume {} is not running",
+                save.number, volume.name
+            )));
+        };
+        if save.checkpoint.sequence > saved.sequence {
+            // The new revision acknowledges the checkpoint through the primary's watch.
+            self.install(Volume::clone(&volume))?;
+            self.scrub_checkpoints.insert(save.volume, save.checkpoint);
         }
         Ok(Answer::Done)
     }

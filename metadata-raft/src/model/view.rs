@@ -90,6 +90,7 @@ pub fn volume(state: &State, volume: &Volume) -> pb::Volume {
             _ => Vec::new(),
         },
         scrub_number: state.running_scrub(volume.id),
+        scrub_checkpoint: state.scrub_checkpoint(volume.id).map(Into::into),
         limits: Some(state.limits(volume.id))
             .filter(|l| !l.is_none())
             .map(Into::into),

@@ -171,6 +171,7 @@ routed! {
     scrubs::stop_scrubs: pb::StopScrubsRequest => pb::StopScrubsResponse;
     scrubs::list_scrubs: pb::ListScrubsRequest => pb::ListScrubsResponse;
     scrubs::report_scrub: pb::ReportScrubRequest => pb::ReportScrubResponse;
+    scrubs::save_scrub: pb::SaveScrubRequest => pb::SaveScrubResponse;
     sharing::keep_shared: pb::KeepSharedRequest => pb::KeepSharedResponse;
     sharing::hand_over: pb::HandOverRequest => pb::Volume;
 }

@@ -15,6 +15,7 @@ use ashlar_proto::ids::{
     ClientId, DiskId, Epoch, GroupIndex, Incarnation, NodeId, ReplicaState, RequestId,
     SnapshotNumber, VolumeId,
 };
+use ashlar_proto::scrub::ScrubCheckpoint;
 use ashlar_proto::volume::VolumeView;
 use ashlar_proto::wire::{Join, Payload, Reply, Request};
 use bytes::Bytes;
@@ -403,6 +404,15 @@ pub enum MetadataRequest {
         epoch: Epoch,
         /// How far.
         report: ScrubReport,
+    },
+    /// SaveScrub: there is no response. The session repeats it until a view has the checkpoint.
+    SaveScrub {
+        /// Must be the volume's current epoch.
+        epoch: Epoch,
+        /// The number of the scrub.
+        number: u64,
+        /// Where the next primary resumes.
+        checkpoint: Box<ScrubCheckpoint>,
     },
 }
 

@@ -276,6 +276,7 @@ unserved! {
     stop_scrubs(StopScrubsRequest) -> StopScrubsResponse;
     list_scrubs(ListScrubsRequest) -> ListScrubsResponse;
     report_scrub(ReportScrubRequest) -> ReportScrubResponse;
+    save_scrub(SaveScrubRequest) -> SaveScrubResponse;
     report_activity(ReportActivityRequest) -> ReportActivityResponse;
     get_view(GetViewRequest) -> View;
     renew_ticket(RenewTicketRequest) -> RenewTicketResponse;

@@ -80,6 +80,7 @@ impl Pending {
             | MetadataRequest::Close { .. }
             | MetadataRequest::RaiseFloor { .. }
             | MetadataRequest::ReportHeld { .. }
+            | MetadataRequest::SaveScrub { .. }
             | MetadataRequest::ReportScrub { .. } => true,
         }
     }

@@ -337,6 +337,7 @@ impl Metadata {
                 return SessionEvent::ConfigChanged(Box::new(self.view(now)));
             }
             MetadataRequest::ReportHeld { .. }
+            | MetadataRequest::SaveScrub { .. }
             | MetadataRequest::ReportScrub { .. }
             | MetadataRequest::Confirm => {
                 return SessionEvent::Confirmed(Box::new(self.view(now)));

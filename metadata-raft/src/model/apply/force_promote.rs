@@ -237,6 +237,8 @@ impl State {
         }
         for part in &parts {
             self.put_absent(part.volume, None);
+            // The scrub has not read the promoted replica.
+            self.scrub_checkpoints.remove(&part.volume);
         }
         for (disk, volume, epoch) in left {
             let stays = |v: &Arc<Volume>| v.all_replicas().any(|(_, r)| r.disk == disk);

@@ -111,6 +111,7 @@ impl Operation {
             Self::BeginScrubs { .. } => 41,
             Self::EndScrub(_) => 42,
             Self::StopScrubs { .. } => 43,
+            Self::SaveScrub(_) => 125,
             Self::InitializeTickets { .. } => 44,
             Self::AddTicketKey { .. } => 45,
             Self::UseTicketKey { .. } => 46,
@@ -164,6 +165,7 @@ impl Operation {
                 | Self::SetService { .. }
                 | Self::BeginScrubs { .. }
                 | Self::EndScrub(_)
+                | Self::SaveScrub(_)
                 | Self::StopScrubs { .. }
                 | Self::InitializeTickets { .. }
                 | Self::AddTicketKey { .. }
@@ -252,6 +254,7 @@ fn execute(state: &mut State, operation: &Operation) -> Response {
             now_unix_ms,
         } => state.begin_scrubs(volumes, *now_unix_ms),
         Operation::EndScrub(end) => state.end_scrub(end),
+        Operation::SaveScrub(save) => state.save_scrub(save),
         Operation::StopScrubs {
             volumes,
             now_unix_ms,

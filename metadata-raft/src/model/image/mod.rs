@@ -17,6 +17,7 @@ use std::sync::Arc;
 use ashlar_proto::floor::Floor;
 use ashlar_proto::ids::{ClusterId, DiskId, Epoch, PoolId, VolumeId};
 use ashlar_proto::limits::Limits;
+use ashlar_proto::scrub::ScrubCheckpoint;
 use serde::{Deserialize, Serialize};
 
 use super::apply::force_promote::Promotion;
@@ -90,6 +91,7 @@ pub(super) enum Record {
     Floor(VolumeId, Floor),
     LinkFloor(VolumeId, Floor),
     Rebuilt(VolumeId, BTreeSet<DiskId>),
+    ScrubCheckpoint(VolumeId, ScrubCheckpoint),
 }
 
 fn config() -> bincode::config::Configuration<
@@ -136,6 +138,7 @@ impl State {
             services: self.services.clone(),
             promotions: self.promotions.clone(),
             scrubs: self.scrubs.clone(),
+            scrub_checkpoints: self.scrub_checkpoints.clone(),
             tickets: self.tickets.clone(),
             level: self.level.clone(),
             limits: self.limits.clone(),
@@ -205,6 +208,9 @@ impl State {
         self.scrubs
             .iter()
             .try_for_each(|(v, s)| put(Record::Scrub(*v, *s)))?;
+        self.scrub_checkpoints
+            .iter()
+            .try_for_each(|(v, c)| put(Record::ScrubCheckpoint(*v, *c)))?;
         // A cluster that never had any has images that older programs read.
         if self.tickets != Tickets::default() {
             put(Record::Tickets(self.tickets.clone()))?;
@@ -314,6 +320,9 @@ impl State {
                 self.promotions.entry(volume).or_default().push(promotion);
             }
             Record::Scrub(volume, scrub) => self.restore_scrub(volume, scrub),
+            Record::ScrubCheckpoint(volume, checkpoint) => {
+                self.scrub_checkpoints.insert(volume, checkpoint);
+            }
             Record::Tickets(tickets) => self.tickets = tickets,
             Record::Level(level, release) => self.level = Some((level, release)),
             Record::Limits(volume, limits) => self.put_limits(volume, limits),

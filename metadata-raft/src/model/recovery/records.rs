@@ -59,6 +59,7 @@ pub(super) fn checked(mut state: State) -> Result<State, ImageError> {
     // Replicas may have been dropped and created again since the backup.
     state.floors = Default::default();
     state.rebuilt = Default::default();
+    state.scrub_checkpoints.clear();
     let mut image = Vec::new();
     state.write_image(&mut image)?;
     State::read_image(&mut image.as_slice())
@@ -218,6 +219,7 @@ impl RestoreStep {
                 | Record::Sharing(..)
                 | Record::Absent(..)
                 | Record::Generation(..)
+                | Record::ScrubCheckpoint(..)
                 | Record::Floor(..)
                 | Record::LinkFloor(..)
                 | Record::Rebuilt(..) => true,

@@ -279,6 +279,7 @@ requests! {
     ReportHeld(r: ReportHeldRequest) => Scope::READS.by(Actor::Holder { volume: &r.volume_id, client: &r.client_id });
     RaiseFloor(r: RaiseFloorRequest) => Scope::READS.by(Actor::Holder { volume: &r.volume_id, client: &r.client_id });
     StartScrubs(r: StartScrubsRequest) => Scope::changes(&r.request_id, Object::Volumes(&r.volume_ids));
+    SaveScrub(r: SaveScrubRequest) => Scope::READS.by(Actor::Holder { volume: &r.volume_id, client: &r.client_id });
     StopScrubs(r: StopScrubsRequest) => Scope::changes(&r.request_id, Object::Volumes(&r.volume_ids));
     ListScrubs(_r: ListScrubsRequest) => Scope::READS;
     ReportActivity(r: ReportActivityRequest) => Scope::READS.by(Actor::Holders { volumes: &r.volumes, client: &r.client_id });

@@ -13,7 +13,7 @@ use crate::consensus::fault::Fault;
 use crate::context::Context;
 use crate::leader::scrubs::ScrubBoard;
 use crate::model::{
-    Command, EndScrub, Operation, RequestKey, Scrub, ScrubCounts, State, Volume, validate,
+    Command, EndScrub, Operation, RequestKey, SaveScrub, Scrub, State, Volume, validate,
 };
 use crate::rpc::convert::{self, volume_id};
 
@@ -145,7 +145,7 @@ pub(crate) async fn report_scrub(
             epoch,
             number: report.number,
             now_unix_ms: unix_ms(),
-            counts: counts(&report),
+            counts: report.into(),
         };
         let command = Command {
             request: RequestKey::generate(),
@@ -173,6 +173,25 @@ pub(crate) async fn report_scrub(
     Ok(pb::ReportScrubResponse {})
 }
 
+pub(crate) async fn save_scrub(
+    cx: &Context,
+    request: pb::SaveScrubRequest,
+) -> Result<pb::SaveScrubResponse, Fault> {
+    let Some(checkpoint) = request.checkpoint else {
+        return Err(Status::invalid_argument("checkpoint: required").into());
+    };
+    let operation = Operation::SaveScrub(SaveScrub {
+        volume: volume_id(&request.volume_id)?,
+        client: convert::id("client_id", &request.client_id, ClientId::from_slice)?,
+        epoch: Epoch(request.epoch),
+        number: request.number,
+        checkpoint: checkpoint.into(),
+    });
+    let request = RequestKey::generate();
+    cx.consensus.propose(Command { request, operation }).await?;
+    Ok(pb::SaveScrubResponse {})
+}
+
 fn log_result(cx: &Context, volume: VolumeId, report: &pb::ScrubReport) {
     let state = cx.consensus.state();
     let name = state.volume(volume).map(|v| v.name.as_str());
@@ -194,18 +213,6 @@ fn log_result(cx: &Context, volume: VolumeId, report: &pb::ScrubReport) {
     }
 }
 
-fn counts(report: &pb::ScrubReport) -> ScrubCounts {
-    ScrubCounts {
-        verified_bytes: report.verified_bytes,
-        bad_blocks: report.bad_blocks,
-        repaired_blocks: report.repaired_blocks,
-        differing_blocks: report.differing_blocks,
-        restored_blocks: report.restored_blocks,
-        unmended_blocks: report.unmended_blocks,
-        skipped_chunks: report.skipped_chunks,
-    }
-}
-
 fn message(state: &State, board: &ScrubBoard, volume: &Volume) -> pb::Scrub {
     let Scrub {
         running,
@@ -222,16 +229,9 @@ fn message(state: &State, board: &ScrubBoard, volume: &Volume) -> pb::Scrub {
         progress: board.progress(state, volume.id),
         ended_unix_ms,
         last: (ended_unix_ms > 0).then_some(pb::ScrubReport {
-            number: 0,
             done: true,
             progress_permille: 1000,
-            verified_bytes: counts.verified_bytes,
-            bad_blocks: counts.bad_blocks,
-            repaired_blocks: counts.repaired_blocks,
-            differing_blocks: counts.differing_blocks,
-            restored_blocks: counts.restored_blocks,
-            unmended_blocks: counts.unmended_blocks,
-            skipped_chunks: counts.skipped_chunks,
+            ..counts.into()
         }),
         held: volume.holder.is_some(),
     }

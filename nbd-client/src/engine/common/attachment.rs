@@ -332,6 +332,7 @@ pub fn empty_view(config: &SessionConfig) -> VolumeView {
         layers: Default::default(),
         parent: None,
         scrub: 0,
+        scrub_checkpoint: None,
         limits: Default::default(),
         sharing: None,
         floor: None,

@@ -206,9 +206,8 @@ impl Cluster {
             }
             return;
         }
-        if let MetadataRequest::ReportScrub { epoch, report } = pending.ask.request {
-            let holder = pending.ask.client;
-            if self.metadata.scrub_report(holder, epoch, report) {
+        if let Some(changed) = self.metadata.scrub_request(&pending.ask) {
+            if changed {
                 self.metadata_changed();
             }
             if let Some(client) = self.clients.get_mut(&client) {

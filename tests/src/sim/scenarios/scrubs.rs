@@ -4,11 +4,11 @@
 //! write here, so a mismatch is a bug in replication or in the comparison.
 
 use ashlar_proto::ids::{ClientId, Epoch};
-use metadata_raft::model::{EndScrub, Operation, ScrubCounts};
-use nbd_client::engine::ScrubReport;
+use metadata_raft::model::{EndScrub, Operation, SaveScrub, ScrubCounts};
+use nbd_client::engine::{MetadataRequest, ScrubReport};
 
 use crate::sim::cluster::{Cluster, Timer};
-use crate::sim::metadata::Metadata;
+use crate::sim::metadata::{Ask, Metadata};
 use crate::sim::oracle::convergence::audit;
 use crate::sim::run::healthy;
 use crate::sim::schedule::MS;
@@ -27,13 +27,53 @@ impl Metadata {
         });
     }
 
+    /// Handles a report or checkpoint. Returns whether the volume changed; `None` for other requests.
+    pub(in crate::sim) fn scrub_request(&mut self, ask: &Ask) -> Option<bool> {
+        match ask.request {
+            MetadataRequest::ReportScrub { epoch, report } => {
+                Some(self.scrub_report(ask.client, epoch, report))
+            }
+            MetadataRequest::SaveScrub {
+                epoch,
+                number,
+                ref checkpoint,
+            } => Some(self.save_scrub(SaveScrub {
+                volume: self.volume,
+                client: ask.client,
+                epoch,
+                number,
+                checkpoint: **checkpoint,
+            })),
+            _ => None,
+        }
+    }
+
+    /// Under any fault and across primaries, a checkpoint keeps the position and findings.
+    fn save_scrub(&mut self, save: SaveScrub) -> bool {
+        let marks = |metadata: &Self| {
+            let saved = metadata
+                .state
+                .scrub_checkpoint(metadata.volume)
+                .unwrap_or_default();
+            let counts = saved.totals.saturating_add(saved.pending);
+            [
+                u64::from(saved.next_chunk.0),
+                counts.bad_blocks,
+                counts.differing_blocks,
+            ]
+        };
+        let before = marks(self);
+        let applied = self.apply(Operation::SaveScrub(save)).is_ok();
+        let after = marks(self);
+        assert!(
+            before.iter().zip(&after).all(|(old, new)| old <= new),
+            "a scrub checkpoint went back from {before:?} to {after:?}"
+        );
+        applied
+    }
+
     /// A holder tells how far it is; whether that was the end.
-    pub(in crate::sim) fn scrub_report(
-        &mut self,
-        client: ClientId,
-        epoch: Epoch,
-        report: ScrubReport,
-    ) -> bool {
+    fn scrub_report(&mut self, client: ClientId, epoch: Epoch, report: ScrubReport) -> bool {
         if !report.done {
             return false;
         }

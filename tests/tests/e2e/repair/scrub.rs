@@ -130,6 +130,83 @@ fn lose_silently(cluster: &Cluster, volume: &str, disk: &Path, past: &Path) {
     lose_writes(disk, past, id, count(&shown, "epoch"));
 }
 
+/// A scrub that restarted would miss the blocks that it had already restored.
+#[test]
+fn a_scrub_resumes_across_detaches_crashes_and_moves() {
+    // Each chunk has a difference, whose recheck takes 300 ms on any machine.
+    const CHUNKS: u64 = 100;
+    const LIMIT: Duration = Duration::from_secs(120);
+    let cluster = Cluster::up(ClusterSpec {
+        members: 1,
+        disk_size: "256MiB",
+        scrub_interval: Some(0),
+        ..ClusterSpec::default()
+    });
+    cluster.ok(&["pool", "create", "main", "--overprovision", "1000"]);
+    cluster.ok(&["volume", "create", "v", "--size", "400MiB", "--groups", "4"]);
+    wait_until("the feature level", LIMIT, || {
+        let status = cluster.json(&["cluster", "status"]);
+        (status["feature_level"] == status["this_program_speaks"]).then_some(())
+    });
+    let attach = |node: &str| Export::start_with(&cluster, "v", node, &["--node", node]);
+    let write = |stamp: u64| {
+        let export = attach("node-1");
+        let mut client = NbdClient::connect_unix(export.socket(), "v").unwrap();
+        for chunk in 0..CHUNKS {
+            client.write_stamp(chunk * 1024, stamp).unwrap();
+        }
+        client.flush().unwrap();
+        assert!(export.stop().success());
+    };
+    let (disk, past) = (disk_of(&cluster, 3), cluster.scratch("past.img"));
+    write(1);
+    cluster.ok(&["dev", "pause", "daemon-3"]);
+    std::fs::copy(&disk, &past).unwrap();
+    cluster.ok(&["dev", "resume", "daemon-3"]);
+    write(2);
+    cluster.ok(&["dev", "kill", "daemon-3"]);
+    lose_silently(&cluster, "v", &disk, &past);
+    cluster.ok(&["dev", "start", "daemon-3"]);
+
+    let status = || cluster.json(&["scrub", "status", "v"]);
+    let wait_for_progress = |primary: &str| {
+        let goal = CHUNKS.min(count(&status(), "restored_blocks") + 1);
+        let restored = wait_until(primary, LIMIT, || {
+            Some(count(&status(), "restored_blocks")).filter(|n| *n >= goal)
+        });
+        println!("{primary}: {restored} blocks restored");
+    };
+    let export = attach("node-1");
+    cluster.ok(&["scrub", "start", "v"]);
+    wait_for_progress("the first client");
+    assert!(export.stop().success());
+    wait_for_progress("a storage daemon");
+    let export = attach("node-2");
+    wait_for_progress("a client on another node");
+    export.kill();
+    cluster.ok(&["dev", "kill", "metadata-1"]);
+    cluster.ok(&["dev", "start", "metadata-1"]);
+    cluster.leader();
+    assert!(count(&status(), "restored_blocks") > 0);
+    let export = Export::start_with(&cluster, "v", "last", &["--node", "node-3", "--force"]);
+    wait_for_progress("the successor of a killed client");
+
+    let found = wait_until("the end of the scrub", LIMIT, || {
+        Some(status()).filter(|s| s["state"] == "done")
+    });
+    for (what, expected) in [
+        ("differing_blocks", CHUNKS),
+        ("restored_blocks", CHUNKS),
+        ("verified_bytes", 3 * CHUNKS * 4096),
+        ("unmended_blocks", 0),
+        ("skipped_chunks", 0),
+    ] {
+        assert_eq!(count(&found, what), expected, "{found}");
+    }
+    assert_eq!(count(&scrub(&cluster, "v"), "differing_blocks"), 0);
+    assert!(export.stop().success());
+}
+
 #[test]
 fn a_hole_that_a_rebuild_copied_is_repaired() {
     let cluster = Cluster::up(ClusterSpec {

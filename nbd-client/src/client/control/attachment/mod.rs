@@ -20,6 +20,7 @@ use ashlar_proto::ids::{
 };
 use ashlar_proto::layers::REPORT_TIME;
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::scrub::ScrubCheckpoint;
 use ashlar_proto::ticket::PublicKey;
 use ashlar_proto::volume::{VolumeView, listing};
 use tokio::sync::watch;
@@ -43,6 +44,8 @@ const JOIN_PATIENCE: Duration = Duration::from_secs(10);
 const JOIN_ATTEMPTS: u32 = 3;
 /// Pause before it asks again.
 const JOIN_PAUSE: Duration = Duration::from_millis(100);
+/// Long enough for a Raft commit over a congested link.
+const SAVE_SCRUB_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What the tasks of one volume share.
 pub(super) struct Volume {
@@ -206,6 +209,11 @@ impl Volume {
             MetadataRequest::ReportScrub { epoch, report } => {
                 self.report_scrub(epoch.0, report).await;
             }
+            MetadataRequest::SaveScrub {
+                epoch,
+                number,
+                checkpoint,
+            } => self.save_scrub(epoch, number, *checkpoint).await,
             MetadataRequest::Refresh => {
                 let event = self.look().await;
                 self.tell(event).await;
@@ -311,6 +319,28 @@ impl Volume {
                 tracing::debug!(volume = self.name, %status, "scrub report rejected: the scrub is no longer requested");
             }
             Err(_) => tracing::debug!(volume = self.name, "timed out reporting scrub progress"),
+        }
+    }
+
+    /// Makes one attempt. The watch delivers the result, and the session retries.
+    async fn save_scrub(&self, epoch: Epoch, number: u64, checkpoint: ScrubCheckpoint) {
+        let request = pb::SaveScrubRequest {
+            volume_id: self.id.to_vec(),
+            client_id: self.client.to_vec(),
+            epoch: epoch.0,
+            number,
+            checkpoint: Some(checkpoint.into()),
+        };
+        let save = self.members.ask("SaveScrub", |mut c| {
+            let request = request.clone();
+            async move { c.save_scrub(request).await }
+        });
+        match tokio::time::timeout(SAVE_SCRUB_TIMEOUT, save).await {
+            Ok(Ok(_)) => {}
+            Ok(Err(status)) => {
+                tracing::debug!(volume = self.name, %status, "scrub checkpoint rejected")
+            }
+            Err(_) => tracing::debug!(volume = self.name, "timed out saving a scrub checkpoint"),
         }
     }
 

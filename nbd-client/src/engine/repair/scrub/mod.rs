@@ -7,6 +7,8 @@
 //!   completes. If the outcome of a restore is unknown, they stay pinned for the session.
 
 mod compare;
+mod progress;
+mod queue;
 mod run;
 
 use ashlar_platform::clock::Time;
@@ -33,17 +35,23 @@ pub struct Scrubber {
 }
 
 impl Scrubber {
-    /// Starts, advances or drops the scrub, as the view requires.
+    /// Starts, resumes, advances or drops the scrub, as the view requires.
     pub fn poll(&mut self, deps: &mut ScrubDeps<'_>) {
         let (number, now) = (deps.cx.view().scrub, deps.cx.now());
+        self.run.take_if(|run| run.number() != number);
         if number == 0 || deps.cx.phase() != Phase::Serving || deps.cx.role() != Role::Primary {
-            self.run = None;
+            if let Some(mut run) = self.run.take()
+                && deps.cx.phase() == Phase::Draining
+            {
+                run.suspend(deps.cx);
+            }
             return;
         }
-        self.run.take_if(|run| run.number() != number);
-        self.run
-            .get_or_insert_with(|| Box::new(Run::new(number, now)))
-            .poll(deps);
+        let resume = || {
+            let checkpoint = deps.cx.view().scrub_checkpoint.unwrap_or_default();
+            Box::new(Run::new(number, checkpoint, now))
+        };
+        self.run.get_or_insert_with(resume).poll(deps);
     }
 
     pub fn deadline(&self, now: Time) -> Option<Time> {

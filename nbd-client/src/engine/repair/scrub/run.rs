@@ -14,15 +14,15 @@
 //! - A difference counts only if it is seen twice, the second time under a single layer list.
 //! - After restoring a block, the scrub waits for a pending promotion, and then checks the chunk
 //!   again with the promoted replica.
+//! - A chunk's repairs wait until Raft has its findings.
 //! - Only one chunk's listings are in memory.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use ashlar_platform::clock::Time;
-use ashlar_proto::ids::{
-    BLOCK_SIZE, BlockRange, CHUNK_SIZE, ChunkIndex, GroupIndex, SnapshotNumber, Version,
-};
+use ashlar_proto::ids::{BLOCK_SIZE, BlockRange, ChunkIndex, GroupIndex, SnapshotNumber, Version};
+use ashlar_proto::scrub::{ScrubCheckpoint, ScrubCounts};
 use ashlar_proto::wire::{
     BlockState, Checksums, ChunkDigests, Cursor, Digest, Entries, Entry, MAX_DATA_BLOCKS, Payload,
     Read, ReadReply, ReplyBody, RequestBody, Restore, Verified, Write,
@@ -31,15 +31,12 @@ use bytes::Bytes;
 
 use super::ScrubDeps;
 use super::compare::{Findings, Fix, Listing, compare};
-use crate::engine::api::{MetadataRequest, ScrubReport};
+use super::progress::Progress;
+use super::queue::ChunkQueue;
 use crate::engine::common::blocks::{block_at, single_block, verified};
 use crate::engine::common::{Context, PeerId, PeerSet};
 use crate::engine::replicas::{Purpose, ReplicaSet};
 
-/// The interval between progress reports.
-const REPORT_INTERVAL: Duration = Duration::from_secs(2);
-/// The interval at which the final report is repeated until metadata has it.
-const FINAL_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The delay after a rejected or aborted request, and before a recheck.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// Rechecks under changing layer lists before a chunk is skipped.
@@ -130,11 +127,10 @@ enum Repair {
 
 #[derive(Debug)]
 pub struct Run {
+    progress: Progress,
+    queue: ChunkQueue,
+    /// The group of the current chunk or batch.
     group: usize,
-    /// The first chunk of the next batch; `None` after the group's last batch.
-    next_batch: Option<u32>,
-    /// The rest of the current batch. The front is being scrubbed.
-    chunks: VecDeque<u32>,
     stage: Stage,
     /// Changes with every stage, to identify late responses.
     round: u32,
@@ -147,16 +143,14 @@ pub struct Run {
     found_missing: bool,
     repair: Option<Repair>,
     next_at: Time,
-    report_at: Time,
-    report: ScrubReport,
 }
 
 impl Run {
-    pub fn new(number: u64, now: Time) -> Self {
+    pub fn new(number: u64, checkpoint: ScrubCheckpoint, now: Time) -> Self {
         Self {
+            progress: Progress::resume(number, checkpoint, now),
+            queue: ChunkQueue::default(),
             group: 0,
-            next_batch: Some(0),
-            chunks: VecDeque::new(),
             stage: Stage::Flushing { barrier: None },
             // Responses to the previous scrub may still arrive, so its rounds are not reused.
             round: (number as u32) << 20,
@@ -168,16 +162,11 @@ impl Run {
             found_missing: false,
             repair: None,
             next_at: now,
-            report_at: now.after(REPORT_INTERVAL),
-            report: ScrubReport {
-                number,
-                ..ScrubReport::default()
-            },
         }
     }
 
     pub fn number(&self) -> u64 {
-        self.report.number
+        self.progress.number()
     }
 
     pub fn round(&self) -> u32 {
@@ -189,37 +178,36 @@ impl Run {
     }
 
     pub fn deadline(&self, now: Time) -> Time {
-        if !self.report.done && self.next_at > now {
-            self.next_at.min(self.report_at)
+        if !self.progress.is_done() && self.next_at > now {
+            self.next_at.min(self.progress.deadline())
         } else {
-            self.report_at
+            self.progress.deadline()
         }
     }
 
     pub fn poll(&mut self, deps: &mut ScrubDeps<'_>) {
-        if deps.cx.now() >= self.report_at {
-            self.send_report(deps.cx);
+        self.progress.poll(deps.cx);
+        let group_count = deps.replicas.groups().len();
+        if self.queue.group_count() != group_count && !self.progress.is_done() {
+            self.queue = ChunkQueue::new(group_count, self.progress.position().0);
+            self.progress.abandon_repairs();
+            self.advance();
         }
-        while !self.report.done && deps.cx.now() >= self.next_at && self.step(deps) {}
+        while !self.progress.is_done() && deps.cx.now() >= self.next_at && self.step(deps) {}
     }
 
-    fn send_report(&mut self, cx: &mut Context) {
-        self.report_at = cx.after(match self.report.done {
-            true => FINAL_REPORT_INTERVAL,
-            false => REPORT_INTERVAL,
-        });
-        let (epoch, report) = (cx.epoch(), self.report);
-        cx.request_metadata(MetadataRequest::ReportScrub { epoch, report });
+    /// Leaves the rest to the next primary.
+    pub fn suspend(&mut self, cx: &mut Context) {
+        self.progress.save(cx);
     }
 
     /// Returns false if the scrub has to wait, or is complete.
     fn step(&mut self, deps: &mut ScrubDeps<'_>) -> bool {
-        let Some(group) = deps.replicas.groups().get(self.group) else {
-            self.report.progress_permille = 1000;
-            self.report.done = true;
-            self.send_report(deps.cx);
+        if self.queue.lowest().is_none() {
+            self.progress.finish(deps.cx);
             return false;
-        };
+        }
+        let group = &deps.replicas.groups()[self.group];
         let members = group.in_sync();
         if !group.is_readable() || deps.replicas.usable(deps.cx, members) != members {
             self.next_at = deps.cx.after(RETRY_DELAY);
@@ -273,7 +261,7 @@ impl Run {
     fn begin_chunk(&mut self) {
         self.fixes.clear();
         self.repair = None;
-        let Some(&chunk) = self.chunks.front() else {
+        let Some(chunk) = self.chunk() else {
             return self.enter(Stage::Flushing { barrier: None });
         };
         for scan in &mut self.scans {
@@ -290,9 +278,25 @@ impl Run {
         });
     }
 
+    /// The current chunk; `None` while a batch is being listed.
+    fn chunk(&self) -> Option<u32> {
+        self.queue.front(self.group)
+    }
+
     fn next_chunk(&mut self) {
-        self.chunks.pop_front();
+        self.queue.pop(self.group);
+        self.advance();
+    }
+
+    /// Continues with the lowest chunk or unlisted batch of any group.
+    fn advance(&mut self) {
+        if let Some((position, group)) = self.queue.lowest() {
+            self.progress.advance(ChunkIndex(position));
+            self.group = group;
+        }
         (self.rechecks, self.failures) = (0, 0);
+        // The next step looks up the members, and which of them were rebuilt.
+        self.scans.clear();
         self.begin_chunk();
     }
 
@@ -308,13 +312,7 @@ impl Run {
             return false;
         }
         self.watermark = deps.flushes.confirmed();
-        if self.next_batch.is_some() {
-            self.enter(Stage::Chunks);
-        } else {
-            self.group += 1;
-            self.next_batch = Some(0);
-            self.scans.clear();
-        }
+        self.enter(Stage::Chunks);
         true
     }
 
@@ -325,7 +323,7 @@ impl Run {
                 Stage::Chunks => RequestBody::ChunkDigests(ChunkDigests {
                     group: GroupIndex(self.group as u32),
                     group_count: replicas.groups().len() as u32,
-                    from: ChunkIndex(self.next_batch.unwrap_or(0)),
+                    from: self.progress.position(),
                 }),
                 Stage::Layers | Stage::LayersAgain => RequestBody::Layers(cx.view().layers.clone()),
                 Stage::Listing => RequestBody::Digest(Digest {
@@ -359,9 +357,9 @@ impl Run {
             let listed = std::mem::take(&mut scan.chunks).into_iter();
             chunks.extend(listed.filter(|c| horizon.is_none_or(|h| *c < h)));
         }
-        self.chunks = chunks.into_iter().collect();
-        self.next_batch = horizon;
-        self.begin_chunk();
+        self.queue
+            .refill(self.group, chunks.into_iter().collect(), horizon);
+        self.advance();
     }
 
     fn compare(&self) -> Findings {
@@ -384,9 +382,9 @@ impl Run {
             self.next_at = cx.after(RETRY_DELAY);
             self.begin_chunk();
         } else {
-            tracing::warn!(volume = %cx.volume(), chunk = self.chunks.front(),
+            tracing::warn!(volume = %cx.volume(), chunk = self.chunk(),
                 "scrub skipped a chunk: the layer lists of its replicas keep changing");
-            self.report.skipped_chunks += 1;
+            self.progress.chunk_mut().skipped_chunks += 1;
             self.next_chunk();
         }
     }
@@ -395,14 +393,20 @@ impl Run {
         let (cx, found) = (&mut *deps.cx, self.compare());
         let bytes = self.scans.iter().map(Scan::data_bytes);
         let (most, total) = bytes.fold((0, 0), |(most, total), b| (b.max(most), total + b));
-        self.report.verified_bytes += total;
-        self.report.bad_blocks += found.bad;
-        self.report.differing_blocks += found.differing;
-        self.report.unmended_blocks += found.unrecoverable.len() as u64;
+        self.progress.on_checked(ScrubCounts {
+            verified_bytes: total,
+            bad_blocks: found.bad,
+            repaired_blocks: found.fixes.iter().map(|fix| fix.bad.len() as u64).sum(),
+            differing_blocks: found.differing,
+            restored_blocks: found.fixes.iter().map(|fix| fix.behind.len() as u64).sum(),
+            unmended_blocks: found.unrecoverable.len() as u64,
+            skipped_chunks: 0,
+        });
         cx.stats.scrub_verified_bytes += total;
         cx.stats.bad_blocks_found += found.bad;
-        let (volume, chunk) = (cx.volume(), self.chunks.front());
+        let (volume, chunk) = (cx.volume(), self.chunk());
         if !found.fixes.is_empty() {
+            self.progress.save(cx);
             tracing::warn!(%volume, chunk, blocks = found.fixes.len(),
                 "scrub found blocks that are corrupt or missing on some replicas");
         }
@@ -423,7 +427,8 @@ impl Run {
     }
 
     fn repair_next(&mut self, deps: &mut ScrubDeps<'_>) -> bool {
-        if self.repair.is_some() {
+        let awaits_checkpoint = !self.fixes.is_empty() && !self.progress.is_saved(deps.cx);
+        if self.repair.is_some() || awaits_checkpoint {
             return false;
         }
         let Some(fix) = self.fixes.pop_front() else {
@@ -434,7 +439,7 @@ impl Run {
             return true;
         }
         let Some(source) = deps.replicas.usable(deps.cx, fix.sources).first() else {
-            self.report.unmended_blocks += 1;
+            self.progress.chunk_mut().unmended_blocks += 1;
             return true;
         };
         self.repair = Some(Repair::Reading { fix, source });
@@ -455,12 +460,6 @@ impl Run {
             self.next_at = deps.cx.after(RETRY_DELAY);
             return false;
         }
-        let chunks = deps.cx.view().size_bytes.div_ceil(CHUNK_SIZE).max(1);
-        let chunk = self.chunks.front().copied().unwrap_or(0);
-        let within_group = (u64::from(chunk) * 1000 / chunks).min(1000);
-        let groups = deps.replicas.groups().len() as u64;
-        let permille = (self.group as u64 * 1000 + within_group) / groups;
-        self.report.progress_permille = permille.min(999) as u16;
         self.next_chunk();
         true
     }
@@ -531,13 +530,14 @@ impl Run {
 
     pub fn on_query_aborted(&mut self, cx: &Context) {
         self.next_at = cx.after(RETRY_DELAY);
-        self.failures += 1;
+        // A batch is never skipped, because its chunks are unknown.
+        self.failures += u8::from(self.chunk().is_some());
         if self.failures < FAILURES_MAX {
             return self.begin_chunk();
         }
-        tracing::warn!(volume = %cx.volume(), chunk = self.chunks.front(),
+        tracing::warn!(volume = %cx.volume(), chunk = self.chunk(),
             "scrub skipped a chunk: a replica is not responding");
-        self.report.skipped_chunks += 1;
+        self.progress.chunk_mut().skipped_chunks += 1;
         self.next_chunk();
     }
 
@@ -546,7 +546,11 @@ impl Run {
             Some(Repair::Reading { fix, source }) if source == peer => fix,
             _ => return,
         };
-        let block = single_block(fix.at, reply).filter(|(info, data)| {
+        let block = single_block(fix.at, reply);
+        let is_overwritten = block
+            .as_ref()
+            .is_some_and(|(info, _)| info.version > fix.version);
+        let block = block.filter(|(info, data)| {
             info.state == BlockState::Data
                 && info.version == fix.version
                 && verified(info, data)
@@ -555,7 +559,9 @@ impl Run {
         let recipients = fix.bad.union(fix.behind);
         match block.filter(|_| deps.replicas.usable(deps.cx, recipients) == recipients) {
             Some((_, data)) => self.write_block(deps, fix, data),
-            // The block was overwritten or went bad, or a recipient is unreachable.
+            // The newer write replaces the block on every replica.
+            None if is_overwritten => self.repair = None,
+            // The block is gone or went bad, or a recipient is unreachable.
             None => self.on_read_aborted(),
         }
         deps.cx.wake();
@@ -564,21 +570,21 @@ impl Run {
     /// Leaves the block to the next scrub.
     pub fn on_read_aborted(&mut self) {
         self.repair = None;
-        self.report.unmended_blocks += 1;
+        self.progress.chunk_mut().unmended_blocks += 1;
     }
 
     pub fn on_repaired(&mut self, peer: PeerId, blocks: u64) {
-        self.report.repaired_blocks += blocks;
+        self.progress.chunk_mut().repaired_blocks += blocks;
         self.end_write(peer);
     }
 
     pub fn on_restored(&mut self, peer: PeerId, blocks: u64) {
-        self.report.restored_blocks += blocks;
+        self.progress.chunk_mut().restored_blocks += blocks;
         self.end_write(peer);
     }
 
     pub fn on_write_aborted(&mut self, peer: PeerId) {
-        self.report.unmended_blocks += 1;
+        self.progress.chunk_mut().unmended_blocks += 1;
         self.end_write(peer);
     }
 
@@ -618,7 +624,7 @@ mod tests {
     #[test]
     fn a_response_to_the_previous_scrub_is_ignored() {
         let verifying = |number| {
-            let mut run = Run::new(number, Time(0));
+            let mut run = Run::new(number, ScrubCheckpoint::default(), Time(0));
             run.set_members(PeerSet::from_iter([0]), PeerSet::EMPTY);
             run.enter(Stage::Verifying);
             run.scans[0].requested = true;

@@ -83,6 +83,22 @@ impl World {
             | MetadataRequest::Follows { .. } => {
                 panic!("nobody shares the volume here")
             }
+            MetadataRequest::SaveScrub {
+                epoch,
+                number,
+                checkpoint,
+            } => {
+                let is_current = self.view.is_held_by(id)
+                    && (self.view.epoch, self.view.scrub) == (epoch, number);
+                let saved = self.view.scrub_checkpoint.as_mut().unwrap();
+                if is_current && checkpoint.sequence > saved.sequence {
+                    *saved = *checkpoint;
+                    self.view.revision += 1;
+                    self.notify();
+                }
+                return;
+            }
+            MetadataRequest::ReportScrub { .. } if !self.view.is_held_by(id) => return,
             MetadataRequest::ReportScrub { report, .. } => {
                 self.scrubs.push(report);
                 if !report.done || report.number != self.view.scrub {

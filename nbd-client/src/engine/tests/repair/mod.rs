@@ -2,3 +2,4 @@
 
 pub mod power_loss;
 pub mod scrub;
+pub mod scrub_resume;

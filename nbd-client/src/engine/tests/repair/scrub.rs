@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ashlar_proto::ids::Version;
+use ashlar_proto::scrub::ScrubCheckpoint;
 use ashlar_proto::wire::PullState;
 
 use crate::engine::tests::harness::fake_disk::{FakeDisk, Place};
@@ -18,19 +19,20 @@ fn scrub(world: &mut World, client: usize) -> ScrubReport {
     *world.scrubs.last().unwrap()
 }
 
-fn begin(world: &mut World, client: usize) {
+pub fn begin(world: &mut World, client: usize) {
     world.view.scrub = world.scrubs.len() as u64 + 1;
+    world.view.scrub_checkpoint = Some(ScrubCheckpoint::default());
     world.view.revision += 1;
     let view = Box::new(world.view.clone());
     world.feed(client, SessionEvent::ConfigChanged(view));
 }
 
-fn write(world: &mut World, client: usize, sector: u64) {
+pub fn write(world: &mut World, client: usize, sector: u64) {
     let tag = world.write(client, sector, 8, false);
     assert_eq!(world.answer(client, tag), DONE);
 }
 
-fn flush(world: &mut World, client: usize) {
+pub fn flush(world: &mut World, client: usize) {
     let tag = world.submit(client, ClientOp::Flush);
     assert_eq!(world.answer(client, tag), DONE);
 }
@@ -163,6 +165,20 @@ fn a_rebuild_that_begins_anew_waits_while_the_other_source_is_busy() {
 
 #[test]
 fn what_is_put_back_is_not_missing_in_a_replica_whose_promotion_is_asked_for() {
+    // Feature level 2: the source is repaired before the promotion commits.
+    scrub_during_promotion(|w, c| {
+        w.view.scrub = 1;
+        w.view.revision += 1;
+        w.feed(c, SessionEvent::ConfigChanged(Box::new(w.view.clone())));
+    });
+    // Feature level 4: the repair waits for its checkpoint, but the rebuilt replica has no vote.
+    scrub_during_promotion(|w, c| {
+        w.view.rebuilt = vec![w.disks[2].id];
+        begin(w, c);
+    });
+}
+
+fn scrub_during_promotion(begin: fn(&mut World, usize)) {
     let (mut w, c, _) = pulled_where_it_was_lost();
     w.metadata_up = false;
     w.run_until("the question", |w| {
