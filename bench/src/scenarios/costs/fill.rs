@@ -17,17 +17,37 @@ use storage_daemon::format::{
 
 const SECTORS_PER_WRITE: u32 = 2048;
 
+pub(super) fn read_superblock(file: &File) -> Result<Superblock> {
+    Ok(Superblock::decode(&read_sector(
+        file,
+        SUPERBLOCK_OFFSETS[0],
+    )?)?)
+}
+
 fn read_sector(file: &File, offset: u64) -> Result<[u8; SECTOR]> {
     let mut bytes = [0; SECTOR];
     file.read_exact_at(&mut bytes, offset)?;
     Ok(bytes)
 }
 
+/// Rewrites the WAL of a stopped disk in place. The kernel does not count reads of holes, so an
+/// open would otherwise seem to read less from a new disk than from a used one.
+pub(super) fn allocate_wal(disk: &Path) -> Result<()> {
+    let file = File::options().read(true).write(true).open(disk)?;
+    let geometry = read_superblock(&file)?.geometry;
+    let mut bytes = vec![0; 1 << 20];
+    for offset in (0..geometry.log_bytes).step_by(bytes.len()) {
+        file.read_exact_at(&mut bytes, geometry.log_offset + offset)?;
+        file.write_all_at(&bytes, geometry.log_offset + offset)?;
+    }
+    sync_and_evict(&file)
+}
+
 /// Fills the first `gib` of the first replica on a stopped disk, where it must be unwritten. The
 /// next open scans the sectors.
 pub(super) fn fill(disk: &Path, gib: u64) -> Result<()> {
     let file = File::options().read(true).write(true).open(disk)?;
-    let mut superblock = Superblock::decode(&read_sector(&file, SUPERBLOCK_OFFSETS[0])?)?;
+    let mut superblock = read_superblock(&file)?;
     let (geometry, salt, start) = (
         superblock.geometry,
         salt_of(superblock.disk),
@@ -65,9 +85,13 @@ pub(super) fn fill(disk: &Path, gib: u64) -> Result<()> {
     for offset in SUPERBLOCK_OFFSETS {
         file.write_all_at(&superblock.encode(), offset)?;
     }
+    sync_and_evict(&file)
+}
+
+fn sync_and_evict(file: &File) -> Result<()> {
     file.sync_all()?;
     Ok(rustix::fs::fadvise(
-        &file,
+        file,
         0,
         None,
         rustix::fs::Advice::DontNeed,

@@ -4,12 +4,14 @@
 
 mod fill;
 mod rig;
+mod trims;
+mod uncached;
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Result, ensure};
-use clap::Args;
+use anyhow::{Context as _, Result, ensure};
+use clap::{Args, ValueEnum};
 use serde_json::Value;
 
 use crate::report::{self, Options, Row, limit_row};
@@ -18,41 +20,74 @@ use rig::{Counters, LOG_BYTES, Rig};
 const SNAPSHOTS: u32 = 24;
 const ROTATIONS: u64 = 4;
 const ROTATION_SECONDS: u64 = 20;
-/// The trimmed volume is this many times larger than the filled one.
-const TRIM_FACTOR: u64 = 64;
 
 /// Options of `costs`.
 #[derive(Args, Debug)]
 pub struct CostsArgs {
     #[command(flatten)]
     options: Options,
-    /// Measure volumes of these sizes in GiB. The disk files take about 8% of that
+    /// Measure volumes of these sizes in GiB. The disk files take 1.3 GiB plus 7% of each
     #[arg(long, value_delimiter = ',', default_value = "10,100", value_parser = clap::value_parser!(u64).range(1..=1024))]
     gib: Vec<u64>,
+    /// Trim volumes of these sizes in GiB
+    #[arg(long, value_delimiter = ',', default_value = "640,6400", value_parser = clap::value_parser!(u64).range(trims::FIRST_GIB..=65536))]
+    trim_gib: Vec<u64>,
+    /// Run only this part
+    #[arg(long)]
+    only: Option<Part>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+enum Part {
+    /// The volumes of --gib
+    Filled,
+    /// The volumes of --trim-gib
+    Trims,
+}
+
+impl CostsArgs {
+    fn sizes(&self, part: Part) -> &[u64] {
+        let all = match part {
+            Part::Filled => &self.gib,
+            Part::Trims => &self.trim_gib,
+        };
+        match self.only {
+            Some(only) if only != part => &[],
+            _ if self.options.quick => &all[..1],
+            _ => all,
+        }
+    }
 }
 
 pub fn run(args: &CostsArgs) -> Result<bool> {
     let work = report::begin(&args.options)?;
     let mut rows = Vec::new();
-    for &gib in args
-        .gib
-        .iter()
-        .take(if args.options.quick { 1 } else { usize::MAX })
-    {
+    for &gib in args.sizes(Part::Filled) {
         let mut run = Run::prepare(&work, gib)?;
         run.overwrites()?;
         run.deletions()?;
         run.rotation()?;
         run.restarts()?;
+        run.resync()?;
         run.memory()?;
-        run.trims()?;
+        run.uncached_reads()?;
         run.rig.cluster.discard_data();
         rows.append(&mut run.rows);
+    }
+    for &gib in args.sizes(Part::Trims) {
+        rows.extend(trims::measure(&work, gib)?);
     }
     report::conclude(&args.options, "costs.json", &rows, &rows, "")
 }
 
-/// The measurements at one size.
+/// Prints a result at once, because a run takes minutes.
+fn row(gib: u64, id: &'static str, title: &str, unit: &'static str, value: f64, below: f64) -> Row {
+    let title = format!("{gib} GiB: {title}");
+    println!("{title}: {value:.2} {unit}");
+    limit_row(id, title, unit, value, below)
+}
+
+/// The measurements of one filled volume.
 struct Run {
     rig: Rig,
     gib: u64,
@@ -71,6 +106,7 @@ impl Run {
         rig.attach("v")?;
         rig.fio(&format!("--rw=write --offset={gib}G --size=4k"))?;
         rig.stop_all()?;
+        fill::allocate_wal(&rig.disks()[0])?;
         let empty = rig.start_all()?;
         ensure!(
             empty.read > 0.0,
@@ -99,9 +135,7 @@ impl Run {
         value: f64,
         below: f64,
     ) {
-        let title = format!("{} GiB: {title}", self.gib);
-        println!("{title}: {value:.2} {unit}");
-        self.rows.push(limit_row(id, title, unit, value, below));
+        self.rows.push(row(self.gib, id, title, unit, value, below));
     }
 
     fn record_per_tib(&mut self, id: &'static str, title: &str, bytes: f64, below: f64) {
@@ -223,11 +257,18 @@ impl Run {
             killed - self.empty.read - LOG_BYTES as f64,
             512.0,
         );
+        Ok(())
+    }
 
-        // The same restart, but with a missed block.
+    fn resync(&mut self) -> Result<()> {
         self.rig.attach("v")?;
         self.rig.ashlar("dev kill daemon-1")?;
         self.change(1)?;
+        // The source stays down until the target's disk is open, so that the open is not counted.
+        self.rig.detach();
+        self.rig.ashlar("dev kill daemon-2")?;
+        self.rig.ashlar("dev start daemon-1")?;
+        let opened = self.rig.at_rest()?.read;
         self.rig.start_all()?;
         self.rig
             .cluster
@@ -239,13 +280,14 @@ impl Run {
         self.record_per_tib(
             "resync",
             "read to resync one block",
-            self.rig.at_rest()?.read - killed,
+            self.rig.at_rest()?.read - opened,
             64.0,
         );
         Ok(())
     }
 
     fn memory(&mut self) -> Result<()> {
+        self.rig.attach("v")?;
         for number in 1..=SNAPSHOTS {
             self.rig
                 .ashlar(&format!("snapshot create v --name m{number}"))?;
@@ -272,44 +314,18 @@ impl Run {
         Ok(())
     }
 
-    /// Kills the client. Returns the seconds until the next one has read a block.
-    fn unclean_open(&mut self) -> Result<f64> {
-        self.rig.kill_client();
-        let start = Instant::now();
-        self.rig.ashlar("volume detach t --yes")?;
-        self.rig.attach("t")?;
-        self.rig.fio("--rw=read --size=4k")?;
-        Ok(start.elapsed().as_secs_f64())
-    }
-
-    fn trims(&mut self) -> Result<()> {
-        let (gib, used) = (self.gib * TRIM_FACTOR, self.rig.used_bytes()?);
-        self.rig.ashlar(&format!(
-            "volume create t --size {gib}GiB --groups {TRIM_FACTOR}"
-        ))?;
-        self.rig.attach("t")?;
-        // A block in every GiB shows whether its trim was dropped.
-        self.rig.fio(&format!(
-            "--rw=write:1048572k --size={gib}G --number_ios={gib} --end_fsync=1"
-        ))?;
-        let plain = self.unclean_open()?;
-        self.rig
-            .fio(&format!("--rw=trim --bs=1G --iodepth=1 --size={gib}G"))?;
-        let trimmed = self.unclean_open()?;
-        self.rig.at_rest()?;
+    fn uncached_reads(&mut self) -> Result<()> {
+        let shown = self.rig.ashlar("volume show v")?;
+        let id = shown["id"].as_str().and_then(|id| id.parse().ok());
+        let volume = id.context("`ashlar volume show` returned no volume id")?;
+        self.rig.stop_all()?;
+        let rounds = uncached::serial_reads(&self.rig.disks()[0], volume, self.gib)?;
         self.record(
-            "trim-dropped",
-            &format!("left after trimming {gib} GiB"),
-            "bytes",
-            self.rig.used_bytes()? - used,
-            1.0,
-        );
-        self.record(
-            "trim-open",
-            "unclean open after it, less one before",
-            "s",
-            trimmed - plain,
-            1.0,
+            "uncached-read",
+            "serial device reads per uncached 4k read",
+            "reads",
+            rounds.into(),
+            2.0,
         );
         Ok(())
     }

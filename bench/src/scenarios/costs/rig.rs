@@ -83,21 +83,30 @@ impl Rig {
     }
 
     pub fn stop_all(&mut self) -> Result<()> {
-        self.client = None;
+        self.detach();
         self.at_rest()?;
         self.ashlar("dev down").map(drop)
     }
 
     pub fn attach(&mut self, volume: &str) -> Result<()> {
-        self.client = None;
+        self.detach();
+        self.client = Some(self.serve(volume)?);
+        Ok(())
+    }
+
+    /// Starts a client besides the rig's own.
+    pub fn serve(&self, volume: &str) -> Result<(Server, Target)> {
         let (export, socket) = (volume.to_owned(), self.sockets.path().join(volume));
         let server = Server::nbd_client(
             &self.cluster,
             &[(export.clone(), socket.clone())],
-            &self.directory.with_extension("log"),
+            &self.directory.with_extension(format!("{volume}.log")),
         )?;
-        self.client = Some((server, Target::Nbd { socket, export }));
-        Ok(())
+        Ok((server, Target::Nbd { socket, export }))
+    }
+
+    pub fn detach(&mut self) {
+        self.client = None;
     }
 
     pub fn kill_client(&mut self) {
@@ -106,21 +115,30 @@ impl Rig {
         }
     }
 
-    fn fio_options(&self, line: &str) -> Result<Vec<String>> {
-        let (_, target) = self.client.as_ref().context("no volume is attached")?;
-        let words = ["--name=load", "--bs=4k", "--iodepth=32"]
-            .into_iter()
-            .chain(line.split(' '));
-        Ok(words.map(str::to_owned).chain(target.options()).collect())
+    fn target(&self) -> Result<&Target> {
+        Ok(&self.client.as_ref().context("no volume is attached")?.1)
     }
 
     /// Runs fio on the attached volume, by default with 4 KiB at depth 32.
     pub fn fio(&self, line: &str) -> Result<()> {
-        fio::run(self.sockets.path(), "load", &self.fio_options(line)?).map(drop)
+        self.fio_on(self.target()?, line)
+    }
+
+    pub fn fio_on(&self, target: &Target, line: &str) -> Result<()> {
+        // The run time extends the harness's timeout, but fio succeeds when it runs out.
+        let line = format!("{line} --runtime={}", WAIT_MAX.as_secs());
+        let start = Instant::now();
+        fio::run(self.sockets.path(), "load", &fio_options(target, &line))?;
+        ensure!(start.elapsed() < WAIT_MAX, "`fio {line}` timed out");
+        Ok(())
     }
 
     pub fn start_fio(&self, line: &str) -> Result<Running> {
-        Running::start(self.sockets.path(), "load", &self.fio_options(line)?)
+        Running::start(
+            self.sockets.path(),
+            "load",
+            &fio_options(self.target()?, line),
+        )
     }
 
     pub fn counters(&self) -> Result<Counters> {
@@ -138,16 +156,17 @@ impl Rig {
         })
     }
 
-    /// The counters once the daemon has stopped writing.
+    /// The counters once the daemon has stopped reading and writing.
     pub fn at_rest(&self) -> Result<Counters> {
         let start = Instant::now();
         loop {
             let before = self.counters()?;
             std::thread::sleep(QUIET);
-            if self.counters()?.written == before.written {
+            let after = self.counters()?;
+            if (after.read, after.written) == (before.read, before.written) {
                 return Ok(before);
             }
-            ensure!(start.elapsed() < WAIT_MAX, "daemon-1 never stops writing");
+            ensure!(start.elapsed() < WAIT_MAX, "daemon-1 never becomes idle");
         }
     }
 
@@ -162,4 +181,11 @@ impl Rig {
         used.reduce(f64::max)
             .context("`ashlar disk list` returned no disks")
     }
+}
+
+fn fio_options(target: &Target, line: &str) -> Vec<String> {
+    let words = ["--name=load", "--bs=4k", "--iodepth=32"]
+        .into_iter()
+        .chain(line.split(' '));
+    words.map(str::to_owned).chain(target.options()).collect()
 }

@@ -1,0 +1,124 @@
+//! Counts the device latencies of a read that misses the sector cache.
+//!
+//! The kernel's counters do not show whether two reads overlap. This module therefore runs the store
+//! on a stopped daemon's disk, and completes its I/O in rounds. A round is one device latency.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use ashlar_platform::clock::Time;
+use ashlar_platform::disk::{DiskCommand, DiskCompletion};
+use ashlar_proto::ids::{BlockRange, CHUNK_SIZE, ChunkIndex, SnapshotNumber, VolumeId};
+use ashlar_proto::wire::Read;
+use storage_daemon::store::{Store, StoreCommand, StoreConfig, StoreEvent, StoreRequest};
+
+use super::fill::read_superblock;
+
+const SAMPLES: u64 = 64;
+/// Bounds an open or a request that never completes.
+const ROUNDS_MAX: u32 = 10_000_000;
+
+/// The most rounds that a 4 KiB read in the first `gib` of a volume takes after an open.
+pub(super) fn serial_reads(disk: &Path, volume: VolumeId, gib: u64) -> Result<u32> {
+    let file = File::options().read(true).write(true).open(disk)?;
+    let (size, boot) = (file.metadata()?.len(), read_superblock(&file)?.boot_id);
+    let store = Store::open(StoreConfig::default(), size, boot, Time(0));
+    let mut driver = Driver {
+        file,
+        store,
+        now: Time(0),
+        in_flight: Vec::new(),
+    };
+    driver.run(StoreEvent::Tick)?;
+    let mut rounds = 0;
+    for tag in 0..SAMPLES {
+        let chunk = ChunkIndex(u32::try_from((gib << 30) / CHUNK_SIZE * tag / SAMPLES)?);
+        // The first block of a chunk is in a snapshot's pack, and the others are in data pages.
+        let range =
+            BlockRange::new(chunk, tag as u32 % 2 * 500, 1).context("invalid block range")?;
+        let read = Read {
+            range,
+            snapshot: SnapshotNumber::HEAD,
+            exact_layer: false,
+        };
+        let request = StoreRequest::Read { volume, read };
+        rounds = rounds.max(driver.run(StoreEvent::Request { tag, request })?);
+    }
+    ensure!(
+        driver.store.stats().cache_misses >= SAMPLES / 2,
+        "most reads hit the sector cache"
+    );
+    Ok(rounds)
+}
+
+struct Driver {
+    file: File,
+    store: Store,
+    now: Time,
+    in_flight: Vec<DiskCommand>,
+}
+
+impl Driver {
+    /// Returns the rounds until the store is ready or responds.
+    fn run(&mut self, event: StoreEvent) -> Result<u32> {
+        let mut is_done = self.step(event)?;
+        for rounds in 0..ROUNDS_MAX {
+            is_done |= self.step(StoreEvent::Tick)?;
+            if is_done {
+                return Ok(rounds);
+            }
+            for command in std::mem::take(&mut self.in_flight) {
+                let completion = self.execute(command)?;
+                is_done |= self.step(StoreEvent::Disk(completion))?;
+            }
+        }
+        bail!("the store does not respond")
+    }
+
+    fn step(&mut self, event: StoreEvent) -> Result<bool> {
+        let (mut commands, mut is_done) = (Vec::new(), false);
+        self.now.0 += 100_000;
+        self.store.step(self.now, event, &mut commands);
+        for command in commands {
+            match command {
+                StoreCommand::Disk(command) => self.in_flight.push(command),
+                StoreCommand::Ready(_) | StoreCommand::Reply { result: Ok(_), .. } => {
+                    is_done = true
+                }
+                other => bail!("the store failed: {other:?}"),
+            }
+        }
+        Ok(is_done)
+    }
+
+    fn execute(&self, command: DiskCommand) -> Result<DiskCompletion> {
+        let mut bytes = Vec::new();
+        let token = match command {
+            DiskCommand::Read {
+                token,
+                offset,
+                length,
+            } => {
+                bytes.resize(length, 0);
+                self.file.read_exact_at(&mut bytes, offset)?;
+                token
+            }
+            DiskCommand::Write {
+                token,
+                offset,
+                data,
+                ..
+            } => {
+                self.file.write_all_at(&data.concat(), offset)?;
+                token
+            }
+            DiskCommand::Sync { token } | DiskCommand::Discard { token, .. } => token,
+        };
+        Ok(DiskCompletion {
+            token,
+            result: Ok(bytes.into()),
+        })
+    }
+}
