@@ -13,7 +13,7 @@
 //! | `writeback` | `WriteBack` | Moves blocks from the WAL to data pages |
 //! | `checkpoint` | `Checkpointer` | Persists the index for a fast open |
 //! | `snapshots` | `Coalescer`, `Flattener` | Coalesces layers and flattens clones |
-//! | `space` | `Allocator`, `Reclaimer`, `HighWater`, `Discarder`, `LayoutUpdater` | Manages free pages |
+//! | `space` | `Allocator`, `Reclaimer`, `HighWater`, `Discarder`, `Shedder`, `LayoutUpdater` | Manages free pages |
 //! | `contents` | `Contents`, `SectorLoader` | Block lookup, admission and record append |
 //! | `index`, `wal` | `Index`, `SectorCache`, `Wal` | In-memory index and write-ahead log |
 //! | `device` | `IoQueue`, `Syncer`, `SuperblockWriter`, `Pacer` | Disk commands |
@@ -75,6 +75,7 @@ use space::discard::Discarder;
 use space::high_water::HighWater;
 use space::layout::LayoutUpdater;
 use space::reclaim::Reclaimer;
+use space::shed::Shedder;
 use updates::queue::UpdateQueue;
 use updates::staging::Staging;
 use writeback::WriteBack;
@@ -111,6 +112,7 @@ pub struct Store {
     write_back: WriteBack,
     jobs: SnapshotJobs,
     reclaimer: Reclaimer,
+    shedder: Shedder,
     high_water: HighWater,
     discarder: Discarder,
     checkpointer: Checkpointer,
@@ -137,6 +139,7 @@ impl Store {
             write_back: WriteBack::default(),
             jobs: SnapshotJobs::default(),
             reclaimer: Reclaimer::new(now),
+            shedder: Shedder::default(),
             high_water: HighWater::default(),
             checkpointer: Checkpointer::default(),
             layout: LayoutUpdater::new(disk_bytes),
@@ -212,6 +215,9 @@ impl Store {
             self.write_back.deadline(self.load(), &self.device),
             self.contents.wal.marker_deadline(),
             self.discarder.deadline(),
+            self.shedder
+                .deadline(self.load(), &self.contents)
+                .map(|at| at.max(self.device.now)),
             coalesce,
             flatten,
             retry,

@@ -81,6 +81,14 @@ impl ReplicaSlots {
         self.dropping
     }
 
+    /// The slots whose changes take effect when the current sync completes.
+    pub(super) fn committing(&self) -> impl Iterator<Item = u32> {
+        self.group
+            .iter()
+            .filter(|_| self.stage == Stage::HeaderSync)
+            .map(|item| item.slot)
+    }
+
     fn update_dropping(&mut self) {
         self.dropping = self.group.iter().any(|i| i.kind == Kind::Drop)
             || self

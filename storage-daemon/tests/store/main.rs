@@ -17,4 +17,5 @@ mod model;
 mod planted;
 mod requests;
 mod semantics;
+mod shedding;
 mod support;

@@ -153,14 +153,7 @@ impl Store {
                         SuperblockAction::HighWater(to) => {
                             self.high_water.on_raised(&mut self.contents.allocator, to)
                         }
-                        SuperblockAction::Slots => self.slots.on_durable(
-                            self.load(),
-                            &mut self.device,
-                            &mut self.contents,
-                            &mut self.jobs.coalescer,
-                            &mut self.reclaimer,
-                            out,
-                        ),
+                        SuperblockAction::Slots => self.on_slots_durable(out),
                         SuperblockAction::Layout => {
                             self.layout.on_durable(&mut self.device, &mut self.contents)
                         }
@@ -172,14 +165,7 @@ impl Store {
                     }
                 }
             }
-            SyncAction::Slots => self.slots.on_durable(
-                self.load(),
-                &mut self.device,
-                &mut self.contents,
-                &mut self.jobs.coalescer,
-                &mut self.reclaimer,
-                out,
-            ),
+            SyncAction::Slots => self.on_slots_durable(out),
             SyncAction::WriteBack => self.write_back.on_synced(&mut self.device, &self.contents),
             SyncAction::Checkpoint => self.checkpointer.on_synced(&mut self.device),
             SyncAction::Flatten(slot, number) => {
@@ -194,6 +180,21 @@ impl Store {
         }
     }
 
+    fn on_slots_durable(&mut self, out: &mut Vec<StoreCommand>) {
+        // First, because the change may cut a link.
+        for slot in self.slots.committing() {
+            self.shedder.schedule(&self.contents.index, slot);
+        }
+        self.slots.on_durable(
+            self.load(),
+            &mut self.device,
+            &mut self.contents,
+            &mut self.jobs.coalescer,
+            &mut self.reclaimer,
+            out,
+        );
+    }
+
     fn recovery_synced(&mut self, out: &mut Vec<StoreCommand>) {
         if let Phase::Recovering(recovery) = &mut self.phase
             && let Some(identity) = recovery.on_durable(&self.device, &mut self.contents)
@@ -203,6 +204,7 @@ impl Store {
             self.identity = Some(identity);
             self.contents.wal.note_write(self.device.now);
             self.jobs.coalescer.wake();
+            self.shedder.schedule_all(&self.contents.index);
             out.push(StoreCommand::Ready(identity));
         }
     }

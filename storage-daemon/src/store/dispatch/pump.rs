@@ -35,6 +35,8 @@ impl Store {
                     &mut self.loader,
                     out,
                 );
+                self.shedder
+                    .pump(self.load(), &self.device, &mut self.contents);
                 if committed {
                     self.drain_queue(out);
                 }
