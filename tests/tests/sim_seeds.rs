@@ -93,6 +93,28 @@ fn clusters_below_the_feature_level_of_floors_keep_every_promise() {
     });
 }
 
+#[test]
+fn groups_split_and_move_apart_among_faults() {
+    let mut moves = 0;
+    for world in World::ALL {
+        let options = Options {
+            world: Some(world),
+            splits: true,
+            ..Options::default()
+        };
+        let summary = seeds::many(0..fixed() / 50, THREADS, &options, |report| {
+            assert_eq!(
+                report.failure, None,
+                "ashlar-sim --splits --world {world:?} --seed {}",
+                report.seed
+            );
+            true
+        });
+        moves += summary.group_moves;
+    }
+    assert!(moves >= fixed() / 5, "only {moves} groups moved");
+}
+
 /// Runs seeds of a world that none has by itself, none of which may fail.
 fn all_of(world: World, count: u64) -> Summary {
     let options = Options {

@@ -220,6 +220,7 @@ impl writer::Source for NoData {
 async fn view(cluster: &Cluster, snapshot: &pb::Snapshot) -> Result<pb::SnapshotView> {
     let request = pb::ViewSnapshotRequest {
         snapshot_id: snapshot.snapshot_id.clone(),
+        follows_splits: true,
         ..pb::ViewSnapshotRequest::default()
     };
     let operation = format!("read the snapshot {:?}", snapshot.name);

@@ -20,6 +20,7 @@ use ashlar_proto::ticket::PublicKey;
 use serde::{Deserialize, Serialize};
 
 use super::apply::force_promote::PromotedPart;
+use super::apply::groups::{MoveGroups, SPLIT_LEVEL};
 use super::apply::labels::LabelVolume;
 use super::apply::modify::ModifyVolume;
 use super::apply::sharing::{LeaveSharing, ShareVolume};
@@ -404,6 +405,26 @@ pub enum Operation {
     },
     /// Records where the next primary resumes a scrub.
     SaveScrub(SaveScrub),
+    /// Resizes a volume and splits its replica groups (docs/internals/groups.md, G1).
+    SplitVolume {
+        /// The volume.
+        volume: VolumeId,
+        /// Must be the volume's current revision.
+        revision: u64,
+        /// The new size.
+        size_bytes: u64,
+        /// The new group count: the current one times a power of two.
+        groups: u32,
+    },
+    /// Moves some of the groups that a volume has on a disk (G3).
+    MoveGroups(MoveGroups),
+    /// Removes the successors on a disk that were never in sync (G3).
+    CancelMove {
+        /// The volume.
+        volume: VolumeId,
+        /// The target of the move.
+        to: DiskId,
+    },
 }
 
 impl Operation {
@@ -489,6 +510,7 @@ impl Operation {
             | Self::UpdateSchedule(_) => 2,
             Self::RaiseFloor { .. } => floor::LEVEL,
             Self::SaveScrub(_) => scrub::CHECKPOINT_LEVEL,
+            Self::SplitVolume { .. } | Self::MoveGroups(_) | Self::CancelMove { .. } => SPLIT_LEVEL,
         }
     }
 }

@@ -37,8 +37,8 @@ pub fn check_transition(before: Option<&Volume>, after: &Volume) -> Check {
     require(after.revision > before.revision, "revisions only grow")?;
     require(after.size_bytes >= before.size_bytes, "volumes only grow")?;
     require(
-        after.groups.len() == before.groups.len(),
-        "the number of groups never changes",
+        after.groups.len().is_multiple_of(before.groups.len()),
+        "the number of groups is only multiplied",
     )?;
     require(
         after.opened_once || !before.opened_once,
@@ -68,7 +68,7 @@ pub fn check_transition(before: Option<&Volume>, after: &Volume) -> Check {
             "a grant has a new epoch",
         )?;
     }
-    for (old, new) in before.groups.iter().zip(&after.groups) {
+    for (old, new) in before.groups.iter().cycle().zip(&after.groups) {
         for replica in new {
             let was = old.iter().find(|r| r.disk == replica.disk).map(|r| r.state);
             let legal = before.is_unmade()

@@ -236,6 +236,11 @@ impl Volume {
         disks
     }
 
+    /// The number of groups that have a replica on a disk.
+    pub fn groups_on(&self, disk: DiskId) -> u64 {
+        self.all_replicas().filter(|(_, r)| r.disk == disk).count() as u64
+    }
+
     /// Makes `epoch + 1` the configuration's epoch; rebuilds in progress start over under it (R7).
     pub(super) fn bump_epoch(&mut self) {
         self.epoch = Epoch(self.epoch.0 + 1);

@@ -57,6 +57,7 @@ pub(crate) async fn view_snapshot(
 ) -> Result<pb::SnapshotView, Status> {
     let request = pb::ViewSnapshotRequest {
         snapshot_id: snapshot.to_vec(),
+        follows_splits: true,
         ..pb::ViewSnapshotRequest::default()
     };
     ask_view(members, request).await

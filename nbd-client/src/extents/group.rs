@@ -49,6 +49,21 @@ impl GroupList {
         }
     }
 
+    /// Continues the lists with a multiple of their group count (docs/internals/groups.md, G2).
+    pub fn split(lists: &mut Vec<Self>, count: u32) {
+        let before = lists.len();
+        for group in before as u32..count {
+            let old = &mut lists[group as usize % before];
+            // The stream would still deliver the chunks of the new group.
+            old.stream = None;
+            let new = Self {
+                done: old.done,
+                ..Self::new(group, old.next_chunk)
+            };
+            lists.push(new);
+        }
+    }
+
     /// Nothing that follows begins below this byte; `None`: nothing follows.
     pub fn position(&self) -> Option<u64> {
         match self.extents.front() {
@@ -63,10 +78,10 @@ impl GroupList {
         self.extents.pop_front()
     }
 
-    /// Gets the next part.
+    /// Gets the next part, unless the groups have to be [split](Self::split) first.
     pub async fn fill(&mut self, source: &mut Source) -> Result<(), ExtentsError> {
-        let began = Instant::now();
-        loop {
+        let (began, count) = (Instant::now(), source.group_count());
+        while source.group_count() == count {
             let (disk, problem) = match self.part(source).await {
                 Ok(()) => return Ok(()),
                 Err(problem) => problem,
@@ -88,6 +103,7 @@ impl GroupList {
             }
             source.refresh().await?;
         }
+        Ok(())
     }
 
     /// One part from the present replica, or from another one.

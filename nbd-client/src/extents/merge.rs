@@ -51,7 +51,10 @@ async fn merge(source: &mut Source, out: &mut Output) -> Result<(), ExtentsError
                     return Ok(());
                 }
             }
-            None => group.fill(source).await?,
+            None => {
+                group.fill(source).await?;
+                GroupList::split(&mut groups, source.group_count());
+            }
         }
     }
 }

@@ -157,7 +157,13 @@ impl Source {
     /// Looks again where the replicas are, and whether the snapshots are still there.
     pub async fn refresh(&mut self) -> Result<(), ExtentsError> {
         let shown = look(&self.members, self.id).await?;
+        let count = self.group_count();
         (self.view, self.daemons) = read(&shown)?;
+        if !self.group_count().is_multiple_of(count) {
+            return Err(ExtentsError::Unavailable(
+                "a metadata recovery changed the volume during the listing; retry".to_owned(),
+            ));
+        }
         self.check_live()
     }
 

@@ -66,6 +66,9 @@ struct Args {
     /// Disable floors, as in a cluster below feature level 3
     #[arg(long)]
     no_floors: bool,
+    /// Also split replica groups and move them apart. --hours does so in every fourth batch
+    #[arg(long)]
+    splits: bool,
     /// Skip the faults at these indexes in the schedule
     #[arg(long, value_delimiter = ',')]
     without: Vec<usize>,
@@ -118,6 +121,7 @@ impl Args {
             reverts: !self.no_reverts,
             full_disks: !self.no_full_disks,
             floors: !self.no_floors,
+            splits: self.splits,
             planted: self.planted,
             less: Less {
                 without: self.without.clone(),
@@ -220,6 +224,7 @@ impl Search<'_> {
             for world in worlds {
                 let options = Options {
                     world,
+                    splits: options.splits || first / BATCH % 4 == 3,
                     ..options.clone()
                 };
                 if !self.look(first..first.saturating_add(BATCH), &options) {
@@ -340,6 +345,9 @@ fn replay(options: &Options, seed: u64, less: &Less) -> String {
     }
     if !options.reverts {
         command.push_str(" --no-reverts");
+    }
+    if options.splits {
+        command.push_str(" --splits");
     }
     if !options.floors {
         command.push_str(" --no-floors");

@@ -163,6 +163,8 @@ impl Cluster {
             } => self.change_redundancy(replicas, min_replicas),
             Fault::Migrate { there } if self.metadata_down == 0 => self.metadata.migrate(there),
             Fault::Migrate { .. } => {}
+            Fault::SplitGroups => self.split_groups(),
+            Fault::MoveGroup { seed } => self.move_group(seed),
             Fault::Revert { place } => self.want_revert(place),
             Fault::MakeRoom { node } => self.make_room(node),
             Fault::TakeImage {

@@ -124,6 +124,7 @@ impl Metadata {
             );
             operations.extend(plan.moves.iter().map(moves::Move::operation));
             operations.extend(plan.arrived);
+            operations.extend(plan.spread);
         }
         let at = instant(now);
         let attempts = &mut self.leader.attempts;

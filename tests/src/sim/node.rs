@@ -153,6 +153,11 @@ pub struct Node {
 }
 
 impl Node {
+    /// Lets the disk migrate to format 2 at its next event.
+    pub(super) fn migrate_now(&mut self) {
+        self.migrates_in = 1;
+    }
+
     /// A node that is down, with a formatted disk.
     pub fn new(
         number: u32,

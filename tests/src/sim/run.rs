@@ -16,7 +16,7 @@ use super::oracle::{self, space};
 use super::panics::caught;
 use super::scenarios::{
     clones, full_disks, growth, isolated_node, multi_attach, read_only, rollbacks, scrubs,
-    snapshots,
+    snapshots, splits,
 };
 use super::schedule::{self, Fault, MS, Schedule};
 use super::workload::{Request as UserRequest, Workload};
@@ -153,6 +153,8 @@ pub struct Options {
     pub full_disks: bool,
     /// Whether clients keep floors (R12), as they do from feature level 3 on.
     pub floors: bool,
+    /// Whether replica groups split and move apart.
+    pub splits: bool,
     /// A mistake for the engines to make.
     pub planted: Option<PlantedBug>,
     /// What is left out: to make a failing run smaller.
@@ -170,6 +172,7 @@ impl Default for Options {
             reverts: true,
             full_disks: true,
             floors: true,
+            splits: false,
             planted: None,
             less: Less::default(),
             trace: Trace::Nothing,
@@ -215,6 +218,8 @@ pub struct Report {
     pub snapshots: u64,
     /// Times that the volume grew.
     pub resizes: u64,
+    /// Moves of single groups that were started.
+    pub group_moves: u64,
     /// Times that it was brought back to a snapshot.
     pub reverts: u64,
     /// Times that a disk went back to an image.
@@ -252,7 +257,11 @@ pub fn run(seed: u64, options: &Options) -> Report {
     let _planted = options.planted.map(ashlar_platform::planted::plant);
     let world = options.world.unwrap_or(World::of(seed));
     let mut rng = Rng::new(seed);
-    let shape = shape(&mut rng, world);
+    let mut shape = shape(&mut rng, world);
+    if options.splits {
+        // Groups need a disk to move to.
+        shape.nodes = shape.nodes.max(4);
+    }
     let drawn = if rng.chance(1, 4) {
         Backend::Memory
     } else {
@@ -310,6 +319,9 @@ pub fn run(seed: u64, options: &Options) -> Report {
     }
     if world == World::Rollback {
         rollbacks::plan(&mut Rng::new(!seed), shape.nodes, &mut schedule);
+    }
+    if options.splits {
+        splits::plan(&mut Rng::new(!seed).fork(2), &mut schedule);
     }
     let grows = if world.has_snapshots() {
         growth::sizes(&mut rng, shape.size_bytes)
@@ -385,6 +397,7 @@ pub fn run(seed: u64, options: &Options) -> Report {
         ),
         snapshots: cluster.metadata.snapshots.taken,
         resizes: cluster.resizes,
+        group_moves: cluster.group_moves,
         reverts: cluster.history.reverts.len() as u64,
         rollbacks: cluster.rollbacks,
         refused: cluster.refused,
@@ -469,6 +482,7 @@ fn execute(cluster: &mut Cluster, schedule: &Schedule, world: World) -> Result<(
         // Nobody else is let in as long as they are there.
         return Ok(());
     }
+    splits::check(cluster)?;
     scrubs::check(cluster)?;
     clones::check(cluster)?;
     space::check(cluster)
@@ -490,6 +504,10 @@ fn write(cluster: &mut Cluster, host: u32) -> Result<(), String> {
 fn write_and_lose_nodes(cluster: &mut Cluster) -> Result<(), String> {
     let (host, nodes) = (cluster.newest, cluster.setup.shape.nodes);
     write(cluster, host)?;
+    if cluster.group_moves > 0 {
+        // The retained writes must follow their chunks (G2).
+        cluster.split_groups();
+    }
     let missing = cluster.rng.between(1, u64::from(nodes)) as u32;
     let returns = cluster.in_ms(AWAY_MS);
     for node in 1..=nodes {

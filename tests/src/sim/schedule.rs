@@ -75,6 +75,10 @@ pub enum Fault {
     },
     /// An operator changes how many replicas the volume has, and how many of them writes need.
     Redundancy { replicas: u8, min_replicas: u8 },
+    /// The volume's group count doubles (`splits`).
+    SplitGroups,
+    /// One group moves to another disk.
+    MoveGroup { seed: u64 },
     /// An operator lets the volume go to the other pool, or back.
     Migrate { there: bool },
     /// An operator brings the volume back to a snapshot, of those that there are then the one at this place (modulo their number).

@@ -25,6 +25,8 @@ pub struct Summary {
     pub snapshots: u64,
     /// Times that volumes grew.
     pub resizes: u64,
+    /// Moves of single groups that were started.
+    pub group_moves: u64,
     /// Times that volumes were brought back to a snapshot.
     pub reverts: u64,
     /// Times that a disk went back to an image.
@@ -42,6 +44,7 @@ impl Summary {
         self.answered += report.requests.1;
         self.snapshots += report.snapshots;
         self.resizes += report.resizes;
+        self.group_moves += report.group_moves;
         self.reverts += report.reverts;
         self.rollbacks += report.rollbacks;
         self.refused += report.refused;

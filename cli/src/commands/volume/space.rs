@@ -258,6 +258,7 @@ async fn find(name: &str, metadata: &mut Metadata) -> Result<pb::Volume> {
     };
     let request = pb::ViewSnapshotRequest {
         snapshot_id: snapshot.snapshot_id,
+        follows_splits: true,
         ..pb::ViewSnapshotRequest::default()
     };
     let doing = "find the volume of a snapshot";

@@ -130,12 +130,17 @@ impl State {
         .collect()
     }
 
-    /// The parent's replica that a clone's one depends on, unless it is in sync: it would be rebuilt, and change what the clone shows.
-    fn parent_too(&self, volume: &Volume, group: GroupIndex, disk: DiskId) -> Option<Place> {
-        let own = replica(volume, group, disk)?;
-        let parent = self.volume(volume.parent?.volume)?;
-        let theirs = replica(parent, group, disk)?;
-        (own.inherits && theirs.state != ReplicaState::InSync).then_some((parent.id, group))
+    /// The parent's replicas that a clone's one depends on, unless they are in sync: they would be rebuilt, and change what the clone shows.
+    fn parent_too(&self, volume: &Volume, group: GroupIndex, disk: DiskId) -> Vec<Place> {
+        let inherits = replica(volume, group, disk).is_some_and(|r| r.inherits);
+        let parent = volume.parent.and_then(|p| self.volume(p.volume));
+        let Some(parent) = parent.filter(|_| inherits) else {
+            return Vec::new();
+        };
+        overlapping(volume, group, parent)
+            .filter(|g| replica(parent, *g, disk).is_some_and(|r| r.state != ReplicaState::InSync))
+            .map(|g| (parent.id, g))
+            .collect()
     }
 
     /// The clones whose good copies all depend on replicas that are going to be rebuilt.
@@ -148,13 +153,12 @@ impl State {
         queue: &mut Vec<Place>,
     ) -> Result<(), Refusal> {
         let changes = |r: &Replica| r.inherits && r.disk != disk;
-        for clone in self
+        for (clone, group) in self
             .clones_of(volume.id, None)
             .filter_map(|id| self.volume(id))
+            .flat_map(|clone| overlapping(volume, group, clone).map(move |g| (clone, g)))
         {
-            let Some(members) = clone.groups.get(group.0 as usize) else {
-                continue;
-            };
+            let members = &clone.groups[group.0 as usize];
             let Some(on) = members.iter().find(|r| changes(r)) else {
                 continue;
             };
@@ -267,6 +271,19 @@ impl State {
             ))),
         }
     }
+}
+
+/// The groups of a parent or clone that share chunks with a group of `volume`. One of the two group
+/// counts divides the other (G1).
+fn overlapping(
+    volume: &Volume,
+    group: GroupIndex,
+    related: &Volume,
+) -> impl Iterator<Item = GroupIndex> {
+    let step = volume.groups.len().min(related.groups.len());
+    (group.0 % step as u32..related.groups.len() as u32)
+        .step_by(step)
+        .map(GroupIndex)
 }
 
 fn replica(volume: &Volume, group: GroupIndex, disk: DiskId) -> Option<&Replica> {

@@ -4,6 +4,7 @@ pub(super) mod clones;
 pub(super) mod disks;
 pub(super) mod eviction;
 pub(super) mod force_promote;
+pub(super) mod groups;
 pub(super) mod labels;
 pub(super) mod migration;
 pub(super) mod modify;
@@ -139,6 +140,9 @@ impl Operation {
             Self::UpdateSchedule(_) => 82,
             Self::AdmitDisk { .. } => 96,
             Self::RaiseFloor { .. } => 120,
+            Self::SplitVolume { .. } => 140,
+            Self::MoveGroups(_) => 141,
+            Self::CancelMove { .. } => 142,
         }
     }
 
@@ -213,6 +217,14 @@ fn execute(state: &mut State, operation: &Operation) -> Response {
             replicas,
         } => state.begin_rebuild(*volume, *epoch, replicas),
         Operation::MoveReplica { volume, from, to } => state.move_replica(*volume, *from, *to),
+        Operation::SplitVolume {
+            volume,
+            revision,
+            size_bytes,
+            groups,
+        } => state.split_volume(*volume, *revision, *size_bytes, *groups as usize),
+        Operation::MoveGroups(command) => state.move_groups(command),
+        Operation::CancelMove { volume, to } => state.cancel_move(*volume, *to),
         Operation::ForgetGarbage(gone) => Ok(state.forget_garbage(gone)),
         Operation::RegisterAttacher(attacher) => state.register_attacher(attacher),
         Operation::PublishVolume { volume, node, mode } => {

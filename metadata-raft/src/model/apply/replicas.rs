@@ -44,6 +44,18 @@ fn applied(volume: Arc<Volume>) -> Response {
 }
 
 impl Volume {
+    /// The replica that a move creates on its target.
+    pub(super) fn new_successor(&self, disk: DiskId) -> Replica {
+        match (self.is_unmade(), self.holder.is_some()) {
+            (true, _) => Replica::new_in_sync(disk),
+            (false, false) => Replica::new_stale(disk),
+            (false, true) => Replica {
+                state: ReplicaState::Rebuilding,
+                ..Replica::new_stale(disk)
+            },
+        }
+    }
+
     /// Whether what has left for a disk is only still there for clones (C6), or until it is taken out. Then the replica on that disk may leave like any other.
     pub fn has_settled_on(&self, disk: DiskId) -> bool {
         let wanted = usize::from(self.replicas);
@@ -170,7 +182,6 @@ impl State {
             )));
         }
         let mut next = Volume::clone(&volume);
-        let attached = volume.holder.is_some();
         let mut dropped = Vec::new();
         let mut found = false;
         let is_first = volume.stays_on(from);
@@ -205,14 +216,7 @@ impl State {
             };
             dropped.extend(moved.iter().filter(|r| goes(r)).map(|r| r.disk));
             moved.retain(|r| !goes(r));
-            moved.push(match (is_unmade, attached) {
-                (true, _) => Replica::new_in_sync(to),
-                (false, false) => Replica::new_stale(to),
-                (false, true) => Replica {
-                    state: ReplicaState::Rebuilding,
-                    ..Replica::new_stale(to)
-                },
-            });
+            moved.push(volume.new_successor(to));
             *group = moved;
         }
         if !found {
@@ -228,7 +232,7 @@ impl State {
         Ok(Answer::Volume(self.install_dropping(next, &dropped)?))
     }
 
-    fn check_move(
+    pub(super) fn check_move(
         &self,
         spec: &crate::model::PoolSpec,
         volume: &Volume,

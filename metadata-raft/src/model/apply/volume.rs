@@ -14,6 +14,7 @@ use ashlar_proto::ids::{
 use ashlar_proto::layers::LayerList;
 use ashlar_proto::limits::Limits;
 
+use super::groups::SPLIT_LEVEL;
 use super::sharing::Sharing;
 use crate::model::cluster::{Disk, PoolSpec};
 use crate::model::command::{Answer, CreateVolume, OpenVolume, Refusal, Response};
@@ -37,7 +38,7 @@ pub(in crate::model) enum Purpose {
 }
 
 impl State {
-    pub(in crate::model) fn require_volume(&self, id: VolumeId) -> Result<&Arc<Volume>, Refusal> {
+    pub(crate) fn require_volume(&self, id: VolumeId) -> Result<&Arc<Volume>, Refusal> {
         let volume = self.volumes.get(&id).ok_or_else(|| {
             Refusal::not_found(format!(
                 "volume {id} does not exist; see `ashlar volume list`"
@@ -252,7 +253,7 @@ impl State {
         Ok(())
     }
 
-    /// Whether a volume, or a clone of it, may grow to a size: its share of each group has to fit on a disk of its pool, however many there are. The leader
+    /// Whether a volume, or a clone of it, may grow to a size without a split: each group has to fit on a disk of its pool. The leader
     /// asks this before a command is in the log. What is there was granted: members read it again when they start, perhaps with another release.
     ///
     /// # Errors
@@ -261,20 +262,36 @@ impl State {
         let Some(volume) = self.volume(id).filter(|v| size_bytes > v.size_bytes) else {
             return Ok(());
         };
+        self.check_groups_fit(volume, size_bytes, volume.groups.len())
+    }
+
+    /// [`Self::check_growth`] with a given group count.
+    pub(crate) fn check_groups_fit(
+        &self,
+        volume: &Volume,
+        size_bytes: u64,
+        groups: usize,
+    ) -> Result<(), Refusal> {
         let Some(pool) = self.pool(volume.pool) else {
             return Ok(());
         };
-        let (spec, groups) = (&pool.spec, volume.groups.len());
+        let spec = &pool.spec;
         let belongs = |disk: &&Disk| (self.node(disk.node)).is_some_and(|n| spec.selects(disk, n));
         let largest = self.disks().filter(belongs).map(|d| d.capacity_bytes).max();
         let share_max = largest.map_or(u64::MAX, |bytes| bytes / CHUNK_SIZE * CHUNK_SIZE);
         if share_bytes(size_bytes, groups) <= share_max {
             return Ok(());
         }
+        let advice = if groups * 2 > validate::GROUPS_MAX {
+            "add larger disks"
+        } else if self.level().0 < SPLIT_LEVEL {
+            "finish the upgrade (`ashlar cluster status`), after which a resize adds groups"
+        } else {
+            "create the clone at that size or less, then resize it, which adds groups"
+        };
         Err(Refusal::exhausted(format!(
-            "size_bytes: the volume has a fixed number of replica groups ({groups}), and each \
-             must fit on one disk of its pool, so it can grow to {} bytes; add larger disks, or \
-             create a larger volume, which gets more groups, and copy the data to it",
+            "size_bytes: each of the volume's replica groups ({groups}) must fit on one disk of \
+             its pool, so it can grow to {} bytes; {advice}",
             share_max.saturating_mul(groups as u64)
         )))
     }

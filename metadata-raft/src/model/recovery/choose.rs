@@ -104,7 +104,12 @@ impl<'a> Evidence<'a> {
     /// The last configuration that was found in which a disk was in sync in a group.
     fn last_in_sync(&self, group: usize, disk: DiskId) -> Epoch {
         let was = |d: &&VolumeDescriptor| {
-            let members = d.groups.get(group).into_iter().flatten();
+            // The descriptor may be from before a split (G1).
+            let members = d
+                .groups
+                .get(group % d.groups.len().max(1))
+                .into_iter()
+                .flatten();
             members
                 .into_iter()
                 .any(|r| r.disk == disk && r.state == ReplicaState::InSync)

@@ -60,6 +60,7 @@ pub(super) fn checked(mut state: State) -> Result<State, ImageError> {
     state.floors = Default::default();
     state.rebuilt = Default::default();
     state.scrub_checkpoints.clear();
+    state.splits.clear();
     let mut image = Vec::new();
     state.write_image(&mut image)?;
     State::read_image(&mut image.as_slice())
@@ -220,6 +221,7 @@ impl RestoreStep {
                 | Record::Absent(..)
                 | Record::Generation(..)
                 | Record::ScrubCheckpoint(..)
+                | Record::Split(..)
                 | Record::Floor(..)
                 | Record::LinkFloor(..)
                 | Record::Rebuilt(..) => true,
@@ -354,6 +356,7 @@ impl State {
             | Record::Answer(_)
             | Record::End(_)
             | Record::Level(..)
+            | Record::Split(..)
             | Record::Floor(..)
             | Record::LinkFloor(..)
             | Record::Rebuilt(..) => {

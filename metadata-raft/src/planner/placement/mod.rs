@@ -11,6 +11,7 @@
 //!   free.
 
 pub(super) mod groups;
+pub mod growth;
 pub mod replacement;
 pub mod replica_count;
 
@@ -28,7 +29,7 @@ use crate::model::{
 const BYTES_PER_GROUP: u64 = 64 << 30;
 /// A volume that is no larger has one group, however small its disks are.
 const ONE_GROUP_MAX: u64 = 16 << 30;
-/// A group begins with at most this part of a typical disk, so that the volume can grow. It has its number of groups for ever, and each has to fit on a disk.
+/// A group begins with at most this part of a typical disk, so that the volume can grow without moving data.
 const PART_OF_DISK: u64 = 16;
 
 /// What to place.

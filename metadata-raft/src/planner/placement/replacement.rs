@@ -27,15 +27,9 @@ pub enum Place {
     Nowhere(Refusal),
 }
 
-/// Groups of a volume that a disk has replicas of.
-fn groups_on(volume: &Volume, disk: DiskId) -> u64 {
-    let here = |g: &&Group| g.iter().any(|r| r.disk == disk);
-    volume.groups.iter().filter(here).count() as u64
-}
-
 /// Bytes of one group that a volume's replicas on a disk show: their own, and what they inherit there (docs/internals/snapshots.md, C4).
 fn group_bytes(state: &State, view: &dyn DiskView, volume: &Volume, disk: DiskId) -> u64 {
-    let own = |v: &Volume| view.replica_bytes(disk, v.id) / groups_on(v, disk).max(1);
+    let own = |v: &Volume| view.replica_bytes(disk, v.id) / v.groups_on(disk).max(1);
     let (mut at, mut inherited) = (volume, 0_u64);
     while at.inherits_on(disk)
         && let Some(parent) = at.parent.and_then(|p| state.volume(p.volume))
@@ -51,7 +45,7 @@ fn group_bytes(state: &State, view: &dyn DiskView, volume: &Volume, disk: DiskId
 fn whole_bytes(state: &State, view: &dyn DiskView, volume: &Volume, disk: DiskId) -> u64 {
     let disks = volume.disks().into_iter();
     let largest = disks.map(|d| group_bytes(state, view, volume, d)).max();
-    largest.unwrap_or(0).saturating_mul(groups_on(volume, disk))
+    largest.unwrap_or(0).saturating_mul(volume.groups_on(disk))
 }
 
 /// Bytes that are still to come to disks, with replicas that were never whole and can be built.
@@ -65,7 +59,7 @@ fn coming(state: &State, view: &dyn DiskView) -> BTreeMap<DiskId, u64> {
         let replicas = volume.groups.iter().filter(has_source).flatten();
         let disks: BTreeSet<DiskId> = replicas.filter(|r| r.is_new()).map(|r| r.disk).collect();
         for disk in disks {
-            let groups = groups_on(volume, disk);
+            let groups = volume.groups_on(disk);
             let there = group_bytes(state, view, volume, disk).saturating_mul(groups);
             let whole = whole_bytes(state, view, volume, disk);
             let sum: &mut u64 = sums.entry(disk).or_default();

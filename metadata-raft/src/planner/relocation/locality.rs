@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use ashlar_proto::ids::{NodeId, ReplicaState, VolumeId};
 
-use super::{Move, Reason};
+use super::{Move, Reason, spread};
 use crate::model::{State, Volume, attacher_id};
 use crate::planner::placement::replacement::Placer;
 
@@ -95,6 +95,9 @@ fn nearer<'a>(
         let bytes = placer.whole_bytes(volume, from);
         let near = fits.iter().filter(|c| c.disk.node == node);
         let near = near.filter(|c| c.holds(bytes) && !c.is_taken());
+        let near = near.filter(|c| {
+            c.has_room(share * volume.groups_on(from)) && !spread::would_undo(volume, from, c.disk)
+        });
         let near = near.filter(|c| !placer.is_crowded(c.disk.id));
         if let Some(best) = near.min_by_key(|c| (c.fill(share), c.disk.id)) {
             let to = best.disk.id;

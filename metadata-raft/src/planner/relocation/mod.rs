@@ -7,7 +7,7 @@
 //!
 //! Invariants:
 //! - The order is: lost disks, targets without space or without a disk, draining disks,
-//!   `anti_affinity`, `migrate`. `locality` and `rebalance` wait while any of these waits.
+//!   `anti_affinity`, `migrate`, `spread`. `locality` and `rebalance` wait while any of these waits.
 //! - Groups with the fewest live in-sync replicas come first, and clones after all other volumes.
 //!   Ids break ties.
 //! - A replica that clones depend on leaves a live disk after them. From an offline disk it moves
@@ -22,6 +22,7 @@ pub mod anti_affinity;
 pub mod locality;
 pub mod migrate;
 pub mod rebalance;
+mod spread;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -109,10 +110,12 @@ pub struct MovePlan {
     /// Replicas that wait: because of the caps, because their clones are to leave first, because too many of the volume move, or because it
     /// has to stay as it is for now.
     pub waiting: usize,
-    /// Volumes on their way to another pool of which a replica moves now.
+    /// Migrating or spreading volumes of which a replica moves now.
     pub under_way: usize,
     /// For volumes that have arrived in another pool.
     pub arrived: Vec<Operation>,
+    /// Commands that start or cancel the move of some of a disk's groups.
+    pub spread: Vec<Operation>,
 }
 
 /// A replica for which there is no disk.
@@ -152,7 +155,7 @@ const CLONE_COPIES: usize = 2;
 /// Replicas looked at in vain in a round: when so many disks have enough to do, the others wait for the next.
 const CROWDED_MAX: usize = 256;
 
-/// Plans one round; volumes that are `kept` stay as they are, and without `balancing` nothing is separated, or moves from overfull disks or to who uses it.
+/// Plans one round; volumes that are `kept` stay as they are, and without `balancing` nothing is separated or spread, or moves from overfull disks or to who uses it.
 pub fn plan(
     state: &State,
     view: &dyn DiskView,
@@ -164,6 +167,9 @@ pub fn plan(
     let draining: BTreeSet<_> = state.draining().filter(|d| !lost(*d)).collect();
     let unfit = |disk| lost(disk) || draining.contains(&disk);
     let all_lost: Vec<_> = state.disks().map(|d| d.id).filter(|d| lost(*d)).collect();
+    let mut failed = spread::failed_moves(state, view, unfit);
+    failed.retain(|(id, _)| !kept(*id));
+    let kept = |id| kept(id) || failed.iter().any(|(volume, _)| *volume == id);
     let placer = Placer::new(state, view, caps.lost.disk);
     let rebuilding = placer.rebuilding();
     let mut round = Round {
@@ -201,14 +207,22 @@ pub fn plan(
         ..
     } = round;
     migrate::plan(state, view, &mut placer, &kept, &mut budget, &mut plan);
-    let busy = plan.waiting > 0 || !plan.moves.is_empty();
+    plan.spread.extend(
+        failed
+            .iter()
+            .map(|&(volume, to)| Operation::CancelMove { volume, to }),
+    );
+    if balancing.is_some() {
+        spread::plan(state, view, &mut placer, kept, budget, &mut plan);
+    }
+    let busy = plan.waiting > 0 || !plan.moves.is_empty() || !plan.spread.is_empty();
     if let Some(balancing) = balancing.filter(|_| !busy) {
         let moves = locality::plan(state, &mut placer, budget, &balancing.settled);
         if !moves.is_empty() {
             plan.moves.extend(moves);
             return plan;
         }
-        let moves = rebalance::plan(state, view, &mut placer, budget, unfit, &kept, balancing);
+        let moves = rebalance::plan(state, view, &mut placer, budget, unfit, kept, balancing);
         plan.moves.extend(moves);
     }
     plan

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_proto::ids::{DiskId, NodeId, PoolId, ReplicaState, VolumeId};
 
 use super::anti_affinity::Separating;
-use super::{Move, Reason};
+use super::{Move, Reason, spread};
 use crate::model::{Group, Replica, State, Volume};
 use crate::planner::placement::Candidate;
 use crate::planner::placement::replacement::Placer;
@@ -117,7 +117,7 @@ fn best(
         let Some(volume) = volume.filter(|v| may_move(state, view, v, from)) else {
             continue;
         };
-        let share = volume.share_bytes();
+        let share = volume.share_bytes() * volume.groups_on(from);
         let used = view.replica_bytes(from, id);
         let whole = placer.whole_bytes(volume, from);
         let left = source.with(
@@ -129,6 +129,8 @@ fn best(
         };
         let targets = targets.iter().filter(|c| !busy.contains(&c.disk.id));
         let targets = targets.filter(|c| c.holds(whole) && !c.is_taken());
+        let targets =
+            targets.filter(|c| c.has_room(share) && !spread::would_undo(volume, from, c.disk));
         let target = targets.min_by_key(|c| (c.fill(share), c.disk.id));
         let Some(target) = target.filter(|t| !placer.is_crowded(t.disk.id)) else {
             continue;

@@ -14,7 +14,7 @@ use ashlar_proto::rpc::metadata as pb;
 
 use crate::consensus::fault::Fault;
 use crate::context::Context;
-use crate::model::{Command, RequestKey};
+use crate::model::{Command, MoveGroups, Operation, RequestKey};
 use crate::planner::relocation::locality::Stays;
 use crate::planner::relocation::rebalance::Balancing;
 use crate::planner::relocation::{self, Caps, MovePlan, Reason};
@@ -134,6 +134,24 @@ impl Round {
                     tracing::debug!(%status, "cannot move the replica now");
                 }
                 // The leadership or the quorum was lost.
+                Err(_) => return false,
+            }
+        }
+        for operation in plan.spread {
+            busy = true;
+            if let Operation::MoveGroups(MoveGroups { volume, .. })
+            | Operation::CancelMove { volume, .. } = operation
+                && keeps_epoch(cx, volume)
+            {
+                continue;
+            }
+            tracing::info!(?operation, "spreading a volume's replica groups");
+            let request = RequestKey::generate();
+            match cx.consensus.propose(Command { request, operation }).await {
+                Ok(_) => {}
+                Err(Fault::Status(status)) => {
+                    tracing::debug!(%status, "cannot move the groups now")
+                }
                 Err(_) => return false,
             }
         }

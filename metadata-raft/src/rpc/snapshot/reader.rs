@@ -28,6 +28,15 @@ pub(crate) async fn view_snapshot(
             "snapshot {id} does not exist; see `ashlar snapshot list`"
         ))
     })?;
+    // An older caller may be in the middle of a block listing, and would skip the new groups.
+    if !request.follows_splits && state.is_split_since(snapshot) {
+        return Err(Status::failed_precondition(format!(
+            "cannot read snapshot {}: volume {} has gained replica groups since, which this \
+             program does not support; upgrade it",
+            snapshot.name, volume.name
+        ))
+        .into());
+    }
     let disks = volume.disks().into_iter().filter_map(|d| state.disk(d));
     let daemons = disks.filter_map(|disk| {
         let node = state.node(disk.node)?;

@@ -8,19 +8,22 @@ use ashlar_proto::rpc::metadata as pb;
 use tonic::{Code, Status};
 
 use super::clones::{self, create_clone};
-use super::{enforces_new_name, propose_volume, volume_message};
+use super::{enforces_new_name, propose_volume, remembered_volume, volume_message};
 use crate::clock::unix_ms;
 use crate::consensus::fault::{Fault, unexpected};
 use crate::context::Context;
 use crate::model::{
     self, Answer, Command, CreateVolume, Operation, Pool, RequestKey, State, Volume, validate, view,
 };
-use crate::planner::placement::{self, Wish};
+use crate::planner::placement::{self, Wish, growth};
 use crate::rpc::convert::{self, round_up, volume_id};
 use crate::workflows::maintenance::vacate;
 
 /// Maximum page size.
 const PAGE_MAX: u32 = 1000;
+
+/// A split is planned again if the volume changes before it commits.
+const RESIZE_ATTEMPTS_MAX: u32 = 8;
 
 /// The next step of a create request.
 enum Plan {
@@ -186,8 +189,43 @@ pub(crate) async fn resize_volume(
     let size_bytes = round_up(request.size_bytes);
     let key = convert::request_key(&request.request_id)?;
     cx.consensus.linearize().await?;
-    cx.consensus.state().check_growth(volume, size_bytes)?;
-    propose_volume(cx, key, Operation::ResizeVolume { volume, size_bytes }).await
+    // A retry of a split would be planned as a plain resize, which is another kind of command.
+    if let Some(resized) = remembered_volume(cx, &key)
+        && (&resized.volume_id, resized.size_bytes) == (&request.volume_id, size_bytes)
+    {
+        return Ok(resized);
+    }
+    let mut attempts = 1;
+    loop {
+        match propose_volume(cx, key, plan_resize(cx, volume, size_bytes)?).await {
+            Err(Fault::Status(status))
+                if status.code() == Code::Aborted && attempts < RESIZE_ATTEMPTS_MAX =>
+            {
+                attempts += 1
+            }
+            resized => {
+                cx.leader.hints.relocate.notify_one();
+                return resized;
+            }
+        }
+    }
+}
+
+fn plan_resize(cx: &Context, id: VolumeId, size_bytes: u64) -> Result<Operation, Fault> {
+    cx.with_view(|state, view| {
+        let volume = state.require_volume(id)?;
+        let operation = growth::plan(state, view, volume, size_bytes)?;
+        if matches!(operation, Operation::SplitVolume { .. })
+            && cx.leader.maintenance.keeps_epoch(volume)
+        {
+            return Err(Status::unavailable(format!(
+                "cannot split the replica groups of volume {} while its client restarts; try again",
+                volume.name
+            ))
+            .into());
+        }
+        Ok(operation)
+    })
 }
 
 pub(crate) async fn delete_volume(

@@ -442,6 +442,11 @@ impl FlushTracker {
         }
     }
 
+    /// Assigns the retained writes to their chunks' new groups (G2).
+    pub fn split_groups(&mut self, cx: &Context) {
+        self.retained.split_groups(cx);
+    }
+
     // Data loss.
 
     /// Records a loss if this session resumes the users of a dead process, and all replicas of a

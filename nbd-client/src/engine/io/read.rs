@@ -295,6 +295,13 @@ impl ReadTracker {
         }
     }
 
+    /// Assigns the reads to their chunks' new groups (G2).
+    pub fn split_groups(&mut self, cx: &Context) {
+        for (_, slot) in self.slots.iter_mut() {
+            slot.group = cx.group_of(slot.range.chunk);
+        }
+    }
+
     /// Retries every parked read.
     pub fn poll(&mut self, deps: &mut ReadDeps<'_>) {
         self.retry_at = None;

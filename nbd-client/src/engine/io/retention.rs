@@ -64,6 +64,12 @@ impl RetainedWrites {
             .filter(move |w| w.group == g && w.is_intact())
     }
 
+    pub fn split_groups(&mut self, cx: &Context) {
+        for write in &mut self.writes {
+            write.group = cx.group_of(write.range.chunk);
+        }
+    }
+
     /// The position after a group's newest write that was corrupted in memory.
     pub fn end_of_corruption(&self, g: usize) -> Option<u64> {
         let newest = self

@@ -19,7 +19,7 @@ const DELAY_MIN: Duration = Duration::from_secs(10);
 /// The longest delay, and so the longest time until freed space is noticed.
 const DELAY_MAX: Duration = Duration::from_secs(600);
 
-#[derive(Default, Debug)]
+#[derive(Clone, Default, Debug)]
 pub struct TrimBackoff {
     /// Zero while the group accepts trims.
     delay: Duration,

@@ -202,6 +202,20 @@ impl WriteTracker {
         self.trim_backoff.resize_with(groups, TrimBackoff::default);
     }
 
+    /// Assigns the writes to their chunks' new groups (G2).
+    pub fn split_groups(&mut self, cx: &Context) {
+        self.trim_backoff = self
+            .trim_backoff
+            .iter()
+            .cycle()
+            .take(cx.view().groups.len())
+            .cloned()
+            .collect();
+        for (_, slot) in self.slots.iter_mut() {
+            slot.write.group = cx.group_of(slot.write.range.chunk);
+        }
+    }
+
     pub fn switch_layer(&mut self, layer: SnapshotNumber) {
         self.layer = layer;
     }
@@ -696,6 +710,11 @@ impl WriteTracker {
             assert!(
                 slot.responses.sent.covers(slot.responses.applied),
                 "a replica applied a write that it was not sent"
+            );
+            assert_eq!(
+                slot.write.group,
+                cx.group_of(slot.write.range.chunk),
+                "a write missed a split"
             );
             if slot.acknowledged {
                 backlog = (backlog.0 + 1, backlog.1 + slot.write.memory_bytes());

@@ -198,6 +198,7 @@ pub fn floor_goal(
     let goals = [
         // Above every watermark that a replica had before or during its rebuild.
         has_unlisted.then(|| Version::new(cx.epoch().0, 0)),
+        replicas.extended_at().map(|epoch| Version::new(epoch.0, 0)),
         // Above every reconciled block.
         (!cx.attachment.is_clean()).then(|| Version::new(cx.attachment.grant_epoch().0, 0)),
         (cover_all && last.sequence.0 > 0).then_some(last),

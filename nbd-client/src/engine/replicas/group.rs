@@ -60,7 +60,7 @@ pub enum RecoveryStep {
     Finished,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Group {
     members: SmallVec<[Member; 4]>,
     last_membership: u32,

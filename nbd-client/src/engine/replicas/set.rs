@@ -45,6 +45,7 @@ pub struct ReplicaSet {
     requests: RequestTable,
     /// Peers whose send window is full.
     congested: PeerSet,
+    extended_at: Option<Epoch>,
 }
 
 impl ReplicaSet {
@@ -54,6 +55,7 @@ impl ReplicaSet {
             groups: Vec::new(),
             requests: RequestTable::new(session_number),
             congested: PeerSet::EMPTY,
+            extended_at: None,
         }
     }
 
@@ -138,6 +140,11 @@ impl ReplicaSet {
         self.groups.iter().any(|g| g.active().contains(peer))
     }
 
+    /// The last epoch at which a disk that the floor lists became in sync in another group.
+    pub fn extended_at(&self) -> Option<Epoch> {
+        self.extended_at
+    }
+
     pub fn is_congested(&self) -> bool {
         !self.congested.is_empty()
     }
@@ -170,6 +177,17 @@ impl ReplicaSet {
     pub fn supports(view: &VolumeView) -> bool {
         let disks: BTreeSet<DiskId> = view.groups.iter().flatten().map(|r| r.disk).collect();
         disks.len() <= PEERS_MAX
+    }
+
+    /// Copies each group's state to the groups that the view splits from it (G2).
+    pub fn split_groups(&mut self, cx: &Context) {
+        self.groups = self
+            .groups
+            .iter()
+            .cycle()
+            .take(cx.view().groups.len())
+            .cloned()
+            .collect();
     }
 
     /// Registers the disks of a newly adopted view. [`Self::adopt_group`] follows for each group.
@@ -232,6 +250,11 @@ impl ReplicaSet {
         for peer in change.ended.iter() {
             let is_active = self.is_active(peer);
             self.peer_mut(peer).on_membership_ended(is_active);
+        }
+        if let Some(floor) = &cx.view().floor
+            && self.any(change.promoted, |p| floor.disks.contains(&p.disk()))
+        {
+            self.extended_at = Some(cx.epoch());
         }
         cx.stats.promotions += change.promoted.len() as u64;
         cx.stats.exclusions += change.excluded.len() as u64;

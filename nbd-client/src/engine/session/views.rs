@@ -62,8 +62,8 @@ impl Session {
             ViewCheck::Irrelevant => return false,
             ViewCheck::Evicted => self.on_evicted(view.epoch),
             ViewCheck::Revoked => self.on_revoked(&view),
-            ViewCheck::Valid if groups != 0 && groups != view.groups.len() => {
-                tracing::error!(volume = %view.volume, "ignoring a configuration that changes the number of replica groups");
+            ViewCheck::Valid if groups != 0 && !view.groups.len().is_multiple_of(groups) => {
+                tracing::error!(volume = %view.volume, "ignoring a configuration whose replica groups are not a split of the current ones");
                 return false;
             }
             ViewCheck::Valid if groups == 0 && !ReplicaSet::supports(&view) => {
@@ -77,6 +77,9 @@ impl Session {
 
     fn apply_view(&mut self, view: VolumeView) -> bool {
         let change = self.cx.attachment.adopt(view);
+        if (1..self.cx.view().groups.len()).contains(&self.replicas.groups().len()) {
+            self.split_groups();
+        }
         self.replicas.adopt_disks(&self.cx);
         self.resize_groups();
         if change.descriptor_changed && !change.new_epoch {
@@ -102,6 +105,22 @@ impl Session {
         self.unblock_peers();
         self.cx.wake();
         change.new_epoch
+    }
+
+    /// Restates the previous configuration with the new view's group count (G2). Each chunk keeps
+    /// its members, so responses stay valid. The new epoch then restarts the rebuilds.
+    fn split_groups(&mut self) {
+        self.replicas.split_groups(&self.cx);
+        self.writes.split_groups(&self.cx);
+        self.flushes.split_groups(&self.cx);
+        self.reads.split_groups(&self.cx);
+        self.resize_groups();
+        for g in self.replicas.group_ids() {
+            self.reconciler.reset(&mut self.replicas, g);
+            if self.replicas.group(g).is_recovering() {
+                self.begin_recovery(g);
+            }
+        }
     }
 
     /// Sizes the components' per-group state to match the replica set.

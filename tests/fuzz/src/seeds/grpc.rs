@@ -258,6 +258,7 @@ fn others() -> Vec<Vec<u8>> {
                 snapshot_id: id(SNAPSHOT),
                 client_id: id(6),
                 client_key: vec![3; 32],
+                follows_splits: false,
             },
         ),
         ask(

@@ -227,6 +227,8 @@ pub struct Cluster {
     pub(super) audits: u64,
     /// Times that the volume grew.
     pub(super) resizes: u64,
+    /// Moves of single groups that were started.
+    pub(super) group_moves: u64,
     /// An operator wants the volume back as it was.
     pub(super) revert: Option<Revert>,
     /// Nodes whose disk another volume takes up, and whether it is deleted.
@@ -296,6 +298,7 @@ impl Cluster {
             origin: Image::new(),
             audits: 0,
             resizes: 0,
+            group_moves: 0,
             revert: None,
             taken_up: BTreeMap::new(),
             may_be_full: false,

@@ -66,7 +66,7 @@ fn compare(cluster: &mut Cluster) -> Result<(), String> {
     Ok(())
 }
 
-fn contents(
+pub(in crate::sim) fn contents(
     cluster: &mut Cluster,
     node: u32,
     group: u32,

@@ -12,4 +12,5 @@ pub(super) mod reverts;
 pub(super) mod rollbacks;
 pub(super) mod scrubs;
 pub(super) mod snapshots;
+pub(super) mod splits;
 pub(super) mod unpublished;

@@ -98,6 +98,8 @@ enum Step {
 /// The list of what differs, as far as it is known.
 #[derive(Default)]
 struct List {
+    /// The group count that the listing began with.
+    group_count: usize,
     group: u32,
     from: ChunkIndex,
     /// The replica that was asked, and the question's number.
@@ -408,6 +410,12 @@ impl Cluster {
             list.asked = None;
         }
         let volume = self.metadata.volume();
+        if list.group_count != volume.groups.len() {
+            *list = List {
+                group_count: volume.groups.len(),
+                ..List::default()
+            };
+        }
         let Some(group) = volume.groups.get(list.group as usize) else {
             return true;
         };

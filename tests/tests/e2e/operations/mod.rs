@@ -4,6 +4,7 @@ mod disks;
 mod drain;
 mod full_member;
 mod grown_disks;
+mod grown_volumes;
 mod readiness;
 mod tiers;
 mod upgrade;

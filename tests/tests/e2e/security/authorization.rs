@@ -444,6 +444,7 @@ fn a_client_has_the_volumes_of_its_node_and_their_snapshots_only() {
         snapshot_id: id(&row(&snapshots, name, "name")),
         client_id: vec![9; 16],
         client_key,
+        follows_splits: true,
     };
     let key = || vec![5; 32];
     let denied = Code::PermissionDenied;

@@ -312,7 +312,7 @@ fn what_older_members_do_not_know_is_of_the_second_level() {
     assert_eq!(restores(&m), 2);
 }
 
-/// It has as many groups as it was made with.
+/// Without a split.
 #[test]
 fn a_volume_grows_as_far_as_its_groups_fit_on_disks() {
     let mut m = Machine::new(6);

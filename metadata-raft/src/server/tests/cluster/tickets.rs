@@ -134,6 +134,7 @@ async fn tickets_are_for_those_who_have_the_volume_and_for_their_keys() {
         snapshot_id: snapshot.snapshot_id,
         client_id: id(3),
         client_key: key(3),
+        follows_splits: true,
     };
     let view = client.view_snapshot(view).await.unwrap().into_inner();
     let layer = SnapshotNumber(snapshot.number - 1);

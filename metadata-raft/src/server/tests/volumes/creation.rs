@@ -91,7 +91,7 @@ async fn neither_a_volume_nor_its_copy_grows_beyond_what_fits_on_disks() {
     cluster.populate().await;
     let mut client = cluster.client(1);
     let volume = create(&mut client, "v").await.unwrap();
-    let size_bytes = 2 << 30;
+    let size_bytes = 65 << 30;
     let grow = pb::ResizeVolumeRequest {
         request_id: request(),
         volume_id: volume.volume_id.clone(),
@@ -109,7 +109,7 @@ async fn neither_a_volume_nor_its_copy_grows_beyond_what_fits_on_disks() {
     ];
     for refused in refusals {
         assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
-        let says = "it can grow to 1073741824 bytes";
+        let says = "must fit on one disk of its pool";
         assert!(refused.message().contains(says), "{refused}");
     }
 }

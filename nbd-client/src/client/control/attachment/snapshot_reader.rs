@@ -27,6 +27,7 @@ impl Volume {
             snapshot_id: snapshot.to_vec(),
             client_id: self.client.to_vec(),
             client_key: self.key.0.to_vec(),
+            follows_splits: true,
         };
         let shown = match ask_view(&self.members, request).await {
             Ok(shown) => shown,
