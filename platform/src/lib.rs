@@ -26,6 +26,7 @@ pub mod observe;
 pub mod os;
 pub mod reactor;
 pub mod sim;
+pub mod sizing;
 #[cfg(feature = "telemetry")]
 pub mod telemetry;
 pub mod testing;

@@ -20,6 +20,7 @@ use rustix::fs::{
     Advice, AtFlags, FallocateFlags, FlockOperation, Mode, OFlags, SeekFrom, StatxFlags,
 };
 use rustix::io::{Errno, ReadWriteFlags};
+use smallvec::SmallVec;
 
 use crate::buffer::{ALIGNMENT, AlignedBuffer};
 
@@ -28,7 +29,7 @@ const BLKDISCARD: libc::Ioctl = 0x1277;
 /// Logical sector of files whose file system does not tell.
 const SECTOR_UNKNOWN: u32 = 4096;
 /// Buffers that one write into the page cache takes.
-const CACHED_PARTS: usize = 8;
+const CACHED_PARTS: usize = 1024;
 /// STATX_DIOALIGN of linux/stat.h.
 const STATX_DIOALIGN: u32 = 0x2000;
 
@@ -307,11 +308,9 @@ impl DiskFile {
     pub(crate) fn write_cached(&self, mut offset: u64, data: &[Bytes]) -> Option<io::Result<()>> {
         let file = self.cached.as_ref()?;
         for parts in data.chunks(CACHED_PARTS) {
-            let mut slices = [IoSlice::new(&[]); CACHED_PARTS];
-            for (slice, part) in slices.iter_mut().zip(parts) {
-                *slice = IoSlice::new(part);
-            }
-            let mut rest = &mut slices[..parts.len()];
+            let mut slices: SmallVec<[_; 32]> =
+                parts.iter().map(|part| IoSlice::new(part)).collect();
+            let mut rest = &mut slices[..];
             while !rest.is_empty() {
                 match rustix::io::pwritev(file, rest, offset) {
                     Ok(0) => return Some(Err(io::ErrorKind::WriteZero.into())),

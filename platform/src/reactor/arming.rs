@@ -32,7 +32,8 @@ impl Reactor {
     pub(super) fn start_sends(&mut self) {
         let connections = &mut self.connections;
         let mut has_queue = |slot: u32| connections.at(slot).is_some_and(|c| c.queued() > 0);
-        let is_only = self.dirty.iter().filter(|slot| has_queue(**slot)).count() == 1;
+        let is_only = !self.ring.is_offloading()
+            && self.dirty.iter().filter(|slot| has_queue(**slot)).count() == 1;
         let mut index = 0;
         while let Some(&slot) = self.dirty.get(index) {
             self.start_send(slot, is_only);
@@ -94,7 +95,10 @@ impl Reactor {
             Send::Vectored(header) => opcode::SendMsg::new(fd, header).flags(flags as u32).build(),
         };
         // SAFETY: the connection keeps the queue, the vectors and the socket until completion.
-        unsafe { self.ring.push(entry.user_data(Kind::Send.user_data(slot))) };
+        unsafe {
+            self.ring
+                .push_socket(entry.user_data(Kind::Send.user_data(slot)))
+        };
     }
 
     /// Starts the receives and accepts that are due.
@@ -124,7 +128,7 @@ impl Reactor {
                 // completion.
                 unsafe {
                     self.ring
-                        .push(entry.user_data(Kind::Receive.user_data(slot)))
+                        .push_socket(entry.user_data(Kind::Receive.user_data(slot)))
                 };
             }
         }

@@ -33,8 +33,7 @@ impl Reactor {
             Kind::Accept => self.accepted(slot, completion.outcome(), events),
             Kind::Wake => {
                 self.wake_in_flight = false;
-                self.waker.heard();
-                events.push(Event::Woken);
+                events.extend(self.waker.heard().then_some(Event::Woken));
             }
             Kind::Disk => {
                 let Some(operation) = self.operations.at(slot) else {
@@ -45,6 +44,7 @@ impl Reactor {
                     Next::Continue => self.submit_disk(slot),
                     Next::Finished(completion) => {
                         self.operations.remove(slot);
+                        self.start_write_out(disk);
                         events.push(Event::Disk {
                             disk: DiskIndex(disk),
                             completion,
@@ -66,6 +66,7 @@ impl Reactor {
         };
         let outcome = completion.outcome();
         let count = *outcome.as_ref().unwrap_or(&0);
+        self.ring.count_traffic(count);
         // SAFETY: this is the completion of the receive that `prepare` was called for.
         unsafe { connection.input.complete(count) };
         let is_open = matches!(connection.state, State::Open | State::Lingering);
@@ -112,7 +113,9 @@ impl Reactor {
             return;
         };
         let outcome = connection.send_error.take().map_or(outcome, Err);
-        connection.sent(*outcome.as_ref().unwrap_or(&0));
+        let count = *outcome.as_ref().unwrap_or(&0);
+        self.ring.count_traffic(count);
+        connection.sent(count);
         match (connection.state, outcome) {
             (State::Dead { .. }, _) => {
                 connection.output.discard();

@@ -8,13 +8,15 @@
 //! - A sync is never repeated: the kernel tells of a write-out that failed once, and the next sync would succeed.
 //! - Writes and discards use the descriptor that holds the disk's lock. The kernel keeps it open
 //!   until they end, even after the process was killed, so none can land after a successor has
-//!   locked the disk.
+//!   locked the disk. Buffered writes use another descriptor, but run on threads of this process,
+//!   which holds the lock until its last thread has exited.
 //! - Nothing else in the ring references that descriptor, and no file is registered with the ring.
 //!   The kernel can take minutes to release the files of a killed process's ring (`acceptor`).
 
 use std::io;
 use std::ops::Range;
-use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::os::fd::{AsFd as _, AsRawFd as _, RawFd};
+use std::time::Duration;
 
 use bytes::Bytes;
 use io_uring::{opcode, squeue, types};
@@ -22,7 +24,9 @@ use rustix::fs::FallocateFlags;
 use smallvec::SmallVec;
 
 use super::cached::CachedRanges;
-use super::extents::ExtentJoiner;
+use super::offload::Rings;
+use crate::os::clock::{self, Time};
+
 use super::types::{DiskIndex, Event};
 use super::{Kind, Reactor};
 use crate::buffer::{AlignedBuffer, BufferPool};
@@ -30,9 +34,11 @@ use crate::disk::{DiskCommand, DiskCompletion, DiskFile, IoToken, Persistence};
 
 /// Buffers of one write that are handed over as they are; more are copied together.
 const VECTORS_MAX: usize = 64;
-/// Bytes of a write from which on it is copied together all the same: what was received lies in pages all over the memory, and a buffer of the pool in
-/// one piece. A virtual disk takes that in half the time, of which the copy costs a tenth.
-const GATHERED_MIN: usize = 128 << 10;
+/// A buffered write that takes longer has waited for a lock or for the device.
+const BLOCKED_MIN: Duration = Duration::from_millis(1);
+/// Later ones then leave the thread for this multiple of the wait, which bounds its blocked time.
+const DEFERRED_FACTOR: u32 = 16;
+const DEFERRED_MAX: Duration = Duration::from_secs(10);
 /// Bytes of one transfer, so that its length fits into the entry.
 const TRANSFER_MAX: usize = 1 << 30;
 /// Bytes in the page cache after which the kernel is told to begin to write them. Whoever reads meanwhile waits for all of them: a device
@@ -54,7 +60,8 @@ pub(super) struct Disk {
     pub cached: CachedRanges,
     /// Where writes went there since the kernel was last told to write them out, and their bytes.
     pub unwritten: (Range<u64>, u64),
-    extents: ExtentJoiner,
+    /// Until then, buffered writes go to a kernel worker.
+    deferred_until: Time,
     #[cfg(feature = "disk-faults")]
     pub faults: Option<crate::disk::DiskFaults>,
 }
@@ -68,6 +75,11 @@ enum Work {
     Write {
         data: SmallVec<[Bytes; 4]>,
         durable: bool,
+    },
+    /// Into the page cache, by a kernel worker.
+    BufferedWrite {
+        data: SmallVec<[Bytes; 4]>,
+        file: RawFd,
     },
     Sync,
     Discard {
@@ -109,7 +121,7 @@ impl Disk {
         Self {
             #[cfg(feature = "disk-faults")]
             faults: crate::disk::DiskFaults::of(file.path()),
-            extents: ExtentJoiner::of(&file),
+            deferred_until: Time(0),
             file,
             discard_by_fallocate: false,
             cached: CachedRanges::default(),
@@ -126,6 +138,7 @@ impl Disk {
         &mut self,
         command: DiskCommand,
         pool: &BufferPool,
+        ring: &Rings,
     ) -> Result<DiskCompletion, DiskCommand> {
         match &command {
             DiskCommand::Write {
@@ -134,6 +147,13 @@ impl Disk {
                 data,
                 until: Persistence::Process,
             } => {
+                let begun = clock::now();
+                if ring.has_worker_threads()
+                    && (ring.is_offloading() || begun < self.deferred_until)
+                {
+                    return Err(command);
+                }
+
                 #[cfg(feature = "disk-faults")]
                 if let Some(completion) = self.strike(&command) {
                     return Ok(completion);
@@ -141,10 +161,12 @@ impl Disk {
                 let Some(result) = self.file.write_cached(*offset, data) else {
                     return Err(command);
                 };
-                let length: u64 = data.iter().map(|part| part.len() as u64).sum();
-                let range = *offset..*offset + length;
-                self.cached.add(&range);
-                self.unwritten = (hull(&self.unwritten.0, &range), self.unwritten.1 + length);
+                let took = clock::now().since(begun);
+                if took >= BLOCKED_MIN {
+                    self.deferred_until =
+                        begun.after(took + DEFERRED_MAX.min(took * DEFERRED_FACTOR));
+                }
+                self.record_buffered(*offset, data.iter().map(Bytes::len).sum());
                 let (token, result) = (*token, result.map(|()| Bytes::new()));
                 Ok(DiskCompletion { token, result })
             }
@@ -168,6 +190,16 @@ impl Disk {
             }
             _ => Err(command),
         }
+    }
+
+    /// Records a completed write into the page cache.
+    fn record_buffered(&mut self, offset: u64, length: usize) {
+        let range = offset..offset + length as u64;
+        self.cached.add(&range);
+        self.unwritten = (
+            hull(&self.unwritten.0, &range),
+            self.unwritten.1 + length as u64,
+        );
     }
 
     /// What the kernel is to begin to write out, if that is enough by now: a sync must not find much.
@@ -201,14 +233,10 @@ impl Operation {
     /// refuse it or, worse, quietly go through the page cache).
     pub fn new(
         disk: usize,
-        Disk {
-            file,
-            cached,
-            extents,
-            ..
-        }: &mut Disk,
+        Disk { file, cached, .. }: &mut Disk,
         command: DiskCommand,
         pool: &BufferPool,
+        may_buffer: bool,
     ) -> Result<Self, DiskCompletion> {
         let (token, offset, length) = match &command {
             DiskCommand::Read {
@@ -235,20 +263,26 @@ impl Operation {
         }
         let range = offset..offset + length as u64;
         let work = match command {
-            DiskCommand::Read { .. } => {
-                extents.before_read(file, &range);
-                Work::Read {
-                    buffer: pool.take(length),
-                    cached: cached.covers(&range),
+            DiskCommand::Read { .. } => Work::Read {
+                buffer: pool.take(length),
+                cached: cached.covers(&range),
+            },
+            DiskCommand::Write { data, until, .. } => match file.cached() {
+                Some(file)
+                    if until == Persistence::Process
+                        && may_buffer
+                        && data.len() <= libc::UIO_MAXIOV as usize =>
+                {
+                    Work::BufferedWrite { data, file }
                 }
-            }
-            DiskCommand::Write { data, until, .. } => {
-                cached.remove(&range);
-                Work::Write {
-                    data: aligned(file, data, length, pool),
-                    durable: until == Persistence::Stable,
+                _ => {
+                    cached.remove(&range);
+                    Work::Write {
+                        data: aligned(file, data, length, pool),
+                        durable: until == Persistence::Stable,
+                    }
                 }
-            }
+            },
             DiskCommand::Discard { length, .. } => Work::Discard { length },
             DiskCommand::Sync { .. } => Work::Sync,
         };
@@ -300,11 +334,24 @@ impl Operation {
                     .rw_flags(flags)
                     .build()
             }
+            Work::BufferedWrite { data, file } => {
+                fill_vectors(&mut self.vectors, data, self.done);
+                let (start, count) = (self.vectors.as_ptr(), self.vectors.len() as u32);
+                opcode::Writev::new(types::Fd(*file), start, count)
+                    .offset(offset)
+                    .build()
+                    .flags(squeue::Flags::ASYNC)
+            }
             Work::Sync => opcode::Fsync::new(unlocked(disk))
                 .flags(types::FsyncFlags::DATASYNC)
                 .build(),
             Work::Discard { length } => discard_entry(disk, offset, *length),
         }
+    }
+
+    /// Whether it changes the disk from a kernel worker, which looks its descriptor up only then.
+    pub fn needs_open_disk(&self) -> bool {
+        matches!(self.work, Work::BufferedWrite { .. } | Work::Discard { .. })
     }
 
     /// Takes the outcome of one submission.
@@ -334,6 +381,9 @@ impl Operation {
         }
         self.done += transferred;
         if self.done >= self.length {
+            if matches!(self.work, Work::BufferedWrite { .. }) {
+                disk.record_buffered(self.offset, self.length);
+            }
             return self.finish(Ok(()));
         }
         let sector = disk.file.logical_sector() as usize;
@@ -362,7 +412,7 @@ impl Operation {
     }
 }
 
-/// The buffers of a write, copied into one aligned buffer if the device could not take them as they are, or only slowly.
+/// The buffers of a write, copied into one aligned buffer if the device could not take them as they are.
 fn aligned(
     file: &DiskFile,
     data: SmallVec<[Bytes; 4]>,
@@ -376,7 +426,7 @@ fn aligned(
     let fits = |bytes: &Bytes| {
         (bytes.as_ptr() as usize).is_multiple_of(memory) && bytes.len().is_multiple_of(sector)
     };
-    if length < GATHERED_MIN && data.len() <= VECTORS_MAX && data.iter().all(fits) {
+    if data.len() <= VECTORS_MAX && data.iter().all(fits) {
         return data;
     }
     let mut copy = pool.with_capacity(length);
@@ -455,7 +505,13 @@ impl Reactor {
             self.ready.push(Event::Disk { disk, completion });
             return;
         }
-        let operation = Operation::new(disk.0, &mut self.disks[disk.0], command, &self.pool);
+        let operation = Operation::new(
+            disk.0,
+            &mut self.disks[disk.0],
+            command,
+            &self.pool,
+            self.ring.has_worker_threads(),
+        );
         match operation {
             Ok(operation) => {
                 let (slot, _) = self.operations.insert(operation);
@@ -466,7 +522,7 @@ impl Reactor {
     }
 
     /// Does at once what the page cache can do: writes that need to outlive only the process, and reads of them. Any other command comes
-    /// back, for [`Self::disk`].
+    /// back, for [`Self::disk`]. So does a write under heavy load, or after one that blocked.
     ///
     /// # Errors
     /// The command.
@@ -482,14 +538,17 @@ impl Reactor {
         disk: DiskIndex,
         command: DiskCommand,
     ) -> Result<DiskCompletion, DiskCommand> {
-        let disk = &mut self.disks[disk.0];
-        let completion = disk.do_cached(command, &self.pool)?;
-        if let Some(entry) = disk.write_out() {
+        let completion = self.disks[disk.0].do_cached(command, &self.pool, &self.ring)?;
+        self.start_write_out(disk.0);
+        Ok(completion)
+    }
+
+    pub(super) fn start_write_out(&mut self, disk: usize) {
+        if let Some(entry) = self.disks[disk].write_out() {
             let entry = entry.user_data(Kind::Unattended.user_data(0));
             // SAFETY: the entry names no memory; the disk's descriptor stays as long as the reactor.
             unsafe { self.ring.push(entry) };
         }
-        Ok(completion)
     }
 
     pub(super) fn submit_disk(&mut self, slot: u32) {
@@ -501,7 +560,13 @@ impl Reactor {
             .user_data(Kind::Disk.user_data(slot));
         // SAFETY: the operation owns the buffers and vectors that the entry names and stays in the table
         // until its completion; the disk's descriptor stays as long as the reactor.
-        unsafe { self.ring.push(entry) };
+        unsafe {
+            match operation.work {
+                Work::Read { cached: false, .. } | Work::Write { .. } => self.ring.push_disk(entry),
+                // These run on kernel workers anyway.
+                _ => self.ring.push(entry),
+            }
+        }
     }
 }
 
@@ -527,7 +592,7 @@ mod tests {
             length: 4096,
         };
         for (command, fails) in [(read, false), (DiskCommand::Sync { token }, true)] {
-            let operation = Operation::new(0, &mut disk, command, &BufferPool::new(0));
+            let operation = Operation::new(0, &mut disk, command, &BufferPool::new(0), true);
             let interrupted = Err(io::Error::from_raw_os_error(libc::EINTR));
             let next = operation.unwrap().complete(interrupted, &mut disk);
             assert_eq!(matches!(next, Next::Finished(_)), fails);

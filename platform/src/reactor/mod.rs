@@ -3,7 +3,7 @@
 //! The consumer calls `wait`, handles all events (queueing sends, disk commands and closes), and
 //! repeats. One system call per iteration submits the queue and waits; a lone small response is
 //! sent directly before it. A thread whose waits are short spins for a few microseconds before it
-//! sleeps. Nothing else is polled.
+//! sleeps. Nothing else is polled. Under load, I/O threads submit in its place (`offload`).
 //!
 //! Invariants:
 //! - A reactor stays on the thread that made it (it is not `Send`).
@@ -23,8 +23,8 @@ mod cached;
 mod completions;
 mod connection;
 mod disks;
-mod extents;
 mod input;
+mod offload;
 mod output;
 mod release;
 mod ring;
@@ -53,6 +53,7 @@ use io_uring::{opcode, types as uring};
 
 use crate::buffer::BufferPool;
 use crate::os::clock::{self, Time};
+use crate::sizing;
 
 pub use input::RESERVE_MAX;
 pub use tls::{TlsEnd, TlsError};
@@ -63,7 +64,7 @@ use acceptor::Acceptor;
 use connection::{Connection, State};
 use disks::{Disk, Operation};
 use input::Retired;
-use ring::Ring;
+use offload::Rings;
 use slab::Slab;
 
 /// How long a connection may linger after `close_after_send`.
@@ -118,7 +119,8 @@ struct Listener {
 
 /// See the module.
 pub struct Reactor {
-    ring: Ring,
+    /// Dropped first, while the descriptors that it names are open.
+    ring: Rings,
     config: ReactorConfig,
     connections: Slab<Connection>,
     listeners: Slab<Listener>,
@@ -156,7 +158,7 @@ impl Reactor {
     /// If the kernel has no io_uring, forbids it, or is older than 5.11.
     pub fn new(config: ReactorConfig) -> io::Result<Self> {
         let waker = Waker::new()?;
-        let ring = Ring::new(config.entries, &waker)?;
+        let ring = Rings::new(config.entries, sizing::io_threads(), &waker)?;
         let config = ReactorConfig {
             receive_buffer: config.receive_buffer.max(64 * 1024),
             ..config

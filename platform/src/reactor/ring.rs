@@ -72,6 +72,11 @@ impl Ring {
         })
     }
 
+    /// Whether the kernel's workers are threads of this process, as they are since Linux 5.12.
+    pub fn has_worker_threads(&self) -> bool {
+        self.uring.params().is_feature_native_workers()
+    }
+
     /// Operations whose completion has not been taken with [`Ring::next`] yet.
     pub fn in_flight(&self) -> usize {
         self.in_flight

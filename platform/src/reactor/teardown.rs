@@ -2,12 +2,10 @@
 //! the reactor's own end.
 //!
 //! Invariant: memory and descriptors are freed only after the completions of all operations on them.
-#![expect(unsafe_code, reason = "cancel operations")]
 
 use std::io;
 use std::time::Duration;
 
-use io_uring::opcode;
 use rustix::net::Shutdown;
 
 use super::connection::State;
@@ -16,8 +14,8 @@ use crate::os::clock::{self, Time};
 
 /// How long a dropped reactor waits for its operations before it leaks their memory instead.
 const DRAIN: Duration = Duration::from_secs(30);
-/// How often it repeats itself meanwhile.
-const DRAIN_STEP: Duration = Duration::from_millis(500);
+/// How often it looks meanwhile. I/O threads can no longer wake it.
+const DRAIN_STEP: Duration = Duration::from_millis(2);
 
 impl Reactor {
     /// The connection ended by itself: makes the event ready that tells so, if nobody was told yet.
@@ -59,11 +57,7 @@ impl Reactor {
     }
 
     pub(super) fn cancel(&mut self, user_data: u64) {
-        let entry = opcode::AsyncCancel::new(user_data)
-            .build()
-            .user_data(Kind::Unattended.user_data(0));
-        // SAFETY: the entry names no memory and no descriptor.
-        unsafe { self.ring.push(entry) };
+        self.ring.cancel(user_data);
     }
 
     /// Removes dead connections that nothing is in flight for; the others come back with their last
@@ -157,6 +151,7 @@ impl Reactor {
 
 impl Drop for Reactor {
     fn drop(&mut self) {
+        self.ring.catch_up();
         let connections: Vec<u32> = self.connections.iter_mut().map(|(slot, _)| slot).collect();
         connections
             .into_iter()
@@ -177,6 +172,13 @@ impl Drop for Reactor {
             tracing::error!(
                 "operations still in flight at reactor shutdown; leaking their buffers"
             );
+            if self
+                .operations
+                .iter_mut()
+                .any(|(_, operation)| operation.needs_open_disk())
+            {
+                std::mem::forget(std::mem::take(&mut self.disks));
+            }
             Box::leak(Box::new((
                 std::mem::take(&mut self.connections),
                 std::mem::take(&mut self.operations),

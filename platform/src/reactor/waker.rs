@@ -38,15 +38,20 @@ impl Waker {
         if self.shared.pending.swap(true, Ordering::AcqRel) {
             return;
         }
+        self.interrupt();
+    }
+
+    /// Ends the reactor's sleep without an event.
+    pub(super) fn interrupt(&self) {
         // The counter never comes near its limit (one unit per unheard wake), so this does not block.
         if let Err(error) = rustix::io::write(&self.shared.eventfd, &1_u64.to_ne_bytes()) {
             tracing::error!(%error, "cannot wake a reactor; restart the process");
         }
     }
 
-    /// The reactor heard it.
-    pub(super) fn heard(&self) {
-        self.shared.pending.swap(false, Ordering::AcqRel);
+    /// Whether `wake` was called since the last time.
+    pub(super) fn heard(&self) -> bool {
+        self.shared.pending.swap(false, Ordering::AcqRel)
     }
 
     pub(super) fn descriptor(&self) -> BorrowedFd<'_> {

@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use ashlar_platform::clock::Time;
-use ashlar_platform::disk::{DiskCommand, IoToken};
+use ashlar_platform::disk::{DiskCommand, IoToken, Persistence};
 
 /// A disk with I/O in flight is hung when nothing has completed for this long.
 const NO_PROGRESS_MAX: Duration = Duration::from_secs(15);
@@ -29,6 +29,8 @@ pub(super) struct Watchdog {
     /// Time with I/O in flight since the last completion.
     without_progress: Duration,
     cohort: Cohort,
+    /// The few writes into the page cache that are in flight. Only their age counts.
+    buffered: Vec<IoToken>,
     ticked: Time,
 }
 
@@ -42,12 +44,19 @@ struct Cohort {
 }
 
 impl Watchdog {
-    /// Records a command of the store that goes to the device.
+    /// Records a command of the store that does not complete at once.
     pub fn submitted(&mut self, command: &DiskCommand) {
         let (DiskCommand::Read { token, .. }
         | DiskCommand::Write { token, .. }
         | DiskCommand::Discard { token, .. }
         | DiskCommand::Sync { token }) = command;
+        if let DiskCommand::Write {
+            until: Persistence::Process,
+            ..
+        } = command
+        {
+            self.buffered.push(*token);
+        }
         self.in_flight += 1;
         self.newest = self.newest.max(token.0);
         self.cohort.in_flight += u64::from(token.0 <= self.cohort.newest);
@@ -57,7 +66,12 @@ impl Watchdog {
     pub fn completed(&mut self, token: IoToken) {
         self.in_flight -= 1;
         self.cohort.in_flight -= u64::from(token.0 <= self.cohort.newest);
-        self.progressed();
+        match self.buffered.iter().position(|buffered| *buffered == token) {
+            Some(at) => {
+                self.buffered.swap_remove(at);
+            }
+            None => self.progressed(),
+        }
     }
 
     /// Records that the device completed something.
@@ -69,7 +83,7 @@ impl Watchdog {
     pub fn tick(&mut self, now: Time, is_probing: bool) {
         let passed = now.since(self.ticked).min(TICK_MAX);
         self.ticked = now;
-        if self.in_flight > 0 || is_probing {
+        if self.in_flight > self.buffered.len() as u64 || is_probing {
             self.without_progress += passed;
         }
         if self.cohort.in_flight > 0 {
@@ -149,6 +163,24 @@ mod tests {
             watchdog.completed(IoToken(second + 1));
         };
         assert_eq!(hung_at(&mut watchdog, false, reads), Some(61));
+    }
+
+    #[test]
+    fn a_buffered_write_is_no_progress_but_can_hang() {
+        let buffered = |token| DiskCommand::Write {
+            token: IoToken(token),
+            offset: 0,
+            data: Default::default(),
+            until: Persistence::Process,
+        };
+        let writes = |watchdog: &mut Watchdog, second| {
+            watchdog.submitted(&buffered(second));
+            watchdog.completed(IoToken(second));
+        };
+        assert_eq!(hung_at(&mut Watchdog::default(), true, writes), Some(15));
+        let mut frozen = Watchdog::default();
+        frozen.submitted(&buffered(1));
+        assert_eq!(hung_at(&mut frozen, false, |_, _| {}), Some(61));
     }
 
     #[test]

@@ -13,8 +13,6 @@ pub(crate) struct Load {
     pub(crate) updates_queued: bool,
     /// Client reads are in flight.
     pub(crate) reading: bool,
-    /// Staged pages are being written.
-    pub(crate) staging: bool,
     /// Replica slot changes are queued or in flight.
     pub(crate) slots_busy: bool,
     /// One of those changes drops a replica.

@@ -304,7 +304,7 @@ impl Store {
             ready: self.is_ready(),
             updates_queued: !self.queue.is_empty(),
             reading: !self.reads.is_idle(),
-            staging: !self.staging.is_idle(),
+
             slots_busy: !self.slots.is_idle(),
             dropping_replica: self.slots.is_dropping(),
             out_of_pages: self.reclaimer.writes_wait_for_pages(self.device.now),

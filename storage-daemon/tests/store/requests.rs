@@ -1,4 +1,4 @@
-//! What the device is asked for when a rebuild brings whole pages: few requests, and none that keeps the disk's thread waiting.
+//! What the device is asked for when a rebuild brings whole pages.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use std::ops::Range;
@@ -73,20 +73,6 @@ fn writes_to(
         let completion = h.disk.complete(&mut h.rng);
         h.store.step(h.now, StoreEvent::Disk(completion), &mut out);
     }
-}
-
-#[test]
-fn the_batches_of_a_rebuild_go_past_the_page_cache_unless_a_client_would_wait_for_them() {
-    let (mut h, geometry) = fresh();
-    let log = geometry.log_offset..geometry.log_offset + geometry.log_bytes;
-    let past = |h: &mut Harness, chunk| {
-        writes_to(h, log.clone(), merges(chunk)).contains(&Persistence::Device)
-    };
-    assert!(past(&mut h, 0));
-    h.call(write(3, 0, 1, Version::new(1, 2))).unwrap();
-    assert!(!past(&mut h, 1));
-    h.now = h.now.after(Duration::from_secs(1));
-    assert!(past(&mut h, 2));
 }
 
 #[test]

@@ -201,6 +201,7 @@ impl Cluster {
         let mut command = self.command(host);
         command.env("ASHLAR_DISK_FAULTS", self.directory.join("faults"));
         command.env("RUST_BACKTRACE", "1");
+        command.env("ASHLAR_IO_THREADS", "2");
         if let Some(library) = &self.clock {
             let clock = self.clock_of(host);
             if !clock.exists() {

@@ -13,7 +13,7 @@ use clap::Args;
 use nbd_client::node;
 use nbd_client::node::restart::standby::{self, StatusFile};
 
-use crate::process::{observer, run_daemon, serve_metrics, shutdown_signal};
+use crate::process::{ThreadArgs, observer, run_daemon, serve_metrics, shutdown_signal};
 
 /// Set in the environment of a process that has handed its devices over and restarted in standby.
 const HANDED_OVER: &str = "ASHLAR_NODE_HANDED_OVER";
@@ -39,9 +39,8 @@ pub(super) struct NodeArgs {
         default_value = "/run/ashlar/nbd.sock"
     )]
     socket: PathBuf,
-    /// Spread the volumes over this many I/O threads.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
-    threads: u16,
+    #[command(flatten)]
+    threads: ThreadArgs,
     /// Reach local disks through the unix sockets in this directory instead of TCP. Use the storage
     /// daemon's --local-sockets.
     #[arg(long, value_name = "DIR", env = "ASHLAR_LOCAL_SOCKETS")]
@@ -77,7 +76,7 @@ pub(super) fn run_node(options: NodeArgs) -> anyhow::Result<ExitCode> {
         state_dir: options.state_dir,
         socket: options.socket,
         local_sockets: options.local_sockets,
-        threads: usize::from(options.threads),
+        threads: options.threads.apply(),
         share: options.share_ip,
         close_timeout: Duration::from_secs(options.close_timeout),
         observer: observer(options.metrics)?,

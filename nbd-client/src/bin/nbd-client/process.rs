@@ -1,9 +1,10 @@
-//! Process setup shared by the subcommands: runtime, signals and the metrics server.
+//! Process setup shared by the subcommands: threads, runtime, signals and the metrics server.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use ashlar_platform::observe::{Observer, Served};
+use ashlar_platform::sizing::{self, Resources};
 
 /// Installs the metrics recorder if an address is configured.
 pub(super) fn observer(listen: Option<SocketAddr>) -> anyhow::Result<Option<Arc<Observer>>> {
@@ -53,4 +54,24 @@ pub(super) fn shutdown_signal() -> anyhow::Result<impl Future<Output = ()>> {
             _ = tokio::signal::ctrl_c() => {}
         }
     })
+}
+
+#[derive(clap::Args, Debug)]
+pub(super) struct ThreadArgs {
+    /// Spread the volumes over this many workers. The default is one per four CPUs, up to 16.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=64))]
+    threads: Option<u16>,
+    /// Give each worker up to this many extra threads for its socket I/O under load. The default
+    /// is one per four CPUs, up to 4.
+    #[arg(long, value_name = "N", env = "ASHLAR_IO_THREADS", value_parser = clap::value_parser!(u16).range(0..=16))]
+    io_threads: Option<u16>,
+}
+
+impl ThreadArgs {
+    /// Sets the process's I/O threads, and returns the number of workers.
+    pub(super) fn apply(&self) -> usize {
+        let resources = Resources::available();
+        sizing::set_io_threads(self.io_threads.map_or(resources.io_threads(), usize::from));
+        self.threads.map_or(resources.workers(), usize::from)
+    }
 }

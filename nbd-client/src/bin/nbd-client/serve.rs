@@ -16,7 +16,7 @@ use nbd_client::nbd::TlsMode;
 use nbd_client::node;
 use nbd_client::serve::{Outcome, ServeConfig, VolumeSpec, serve};
 
-use crate::process::{observer, run_daemon, serve_metrics, shutdown_signal};
+use crate::process::{ThreadArgs, observer, run_daemon, serve_metrics, shutdown_signal};
 
 #[derive(Args, Debug)]
 pub(super) struct ServeArgs {
@@ -60,9 +60,8 @@ pub(super) struct ServeArgs {
     /// clients must be able to reach this local address (port 0 picks a free port).
     #[arg(long, value_name = "IP:PORT", conflicts_with_all = ["read_only", "snapshot"])]
     share: Option<SocketAddr>,
-    /// Spread the volumes over this many I/O threads.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
-    threads: u16,
+    #[command(flatten)]
+    threads: ThreadArgs,
     /// Prefer the replicas on this node for reads. Use the local storage daemon's node name.
     #[arg(long, env = "ASHLAR_NODE")]
     node: Option<String>,
@@ -187,7 +186,7 @@ pub(super) fn run_serve(options: ServeArgs, volumes: Vec<VolumeSpec>) -> anyhow:
         force: options.force,
         trust_suspects: options.trust_suspects,
         share: options.share,
-        threads: usize::from(options.threads),
+        threads: options.threads.apply(),
         node: options.node.or(own.map(|i| i.name)),
         local_sockets: options.local_sockets,
         stats_socket: options.stats_socket,

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use ashlar_platform::clock::{self, Time};
+use ashlar_platform::sizing::Resources;
 use ashlar_proto::ids::{ClientId, Epoch};
 use ashlar_proto::ticket::PublicKey;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -47,6 +48,7 @@ pub(super) struct Open {
 /// A volume that is being served.
 struct Served {
     volume: Arc<Volume>,
+    worker: usize,
     session_number: u16,
     status: watch::Sender<VolumeStatus>,
     tasks: JoinSet<()>,
@@ -122,7 +124,7 @@ impl Control {
             status.send_modify(|s| s.phase = Phase::Ended(Ended::Failed(error)));
             return;
         };
-        let worker = self.senders[index % self.senders.len()].clone();
+        let worker = self.worker_for(&spec);
         let engine = engine(&spec, self.client, session_number);
         let volume = Volume {
             index,
@@ -143,7 +145,7 @@ impl Control {
             trace: spec.trace,
             snapshot: spec.snapshot.map(|s| s.id),
             members: self.members.clone(),
-            worker,
+            worker: self.senders[worker].clone(),
             disks: Mutex::default(),
             granted_epoch: AtomicU64::new(0),
             granted_at: AtomicU64::new(0),
@@ -162,6 +164,7 @@ impl Control {
         };
         let served = Served {
             volume: Arc::new(volume),
+            worker,
             session_number,
             status,
             tasks: JoinSet::new(),
@@ -176,12 +179,25 @@ impl Control {
         }
     }
 
+    /// The worker with the fewest volumes. A volume that is open already goes to the same worker,
+    /// which refuses it: two sessions must not share one client id.
+    fn worker_for(&self, spec: &OpenSpec) -> usize {
+        let wanted = (spec.volume, spec.snapshot.map(|s| s.id));
+        let same = self
+            .served
+            .values()
+            .find(|s| (s.volume.id, s.volume.snapshot) == wanted);
+        let volumes = |worker: &usize| self.served.values().filter(|s| s.worker == *worker).count();
+        same.map(|s| s.worker)
+            .or_else(|| (0..self.senders.len()).min_by_key(volumes))
+            .unwrap_or(0)
+    }
+
     /// What a worker served that has ended ends, too; the others go on, until their owner has left them in good order.
     fn lose(&mut self, worker: usize) {
-        let workers = self.senders.len();
         let all = std::mem::take(&mut self.served).into_iter();
         let (lost, others): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            all.partition(|(index, _)| index % workers == worker);
+            all.partition(|(_, served)| served.worker == worker);
         self.served = others;
         for served in lost.values() {
             end(served, Ended::Failed(BROKEN.into()));
@@ -306,6 +322,7 @@ impl Control {
 
 fn engine(spec: &OpenSpec, client: ClientId, session_number: u16) -> Box<dyn VolumeEngine + Send> {
     let mut config = SessionConfig::new(spec.volume, client);
+    config.retained_bytes_max *= Resources::available().write_buffer_factor();
     config.node = spec.node;
     config.session_number = session_number;
     config.read_only = spec.read_only || spec.snapshot.is_some();
@@ -426,6 +443,10 @@ mod tests {
         tokio::spawn(control.run());
 
         let (other, lost) = (open(&opens, 0).await, open(&opens, 1).await);
+        // The same volume as index 1.
+        let mut twice = open(&opens, 257).await;
+        let is_refused = |s: &VolumeStatus| matches!(&s.phase, Phase::Ended(Ended::Failed(why)) if why.contains("already served"));
+        twice.wait_for(is_refused).await.unwrap();
         told.send(FromWorker::Broken { worker: 1 }).await.unwrap();
         is_broken.await.unwrap();
         let failed = |s: &VolumeStatus| matches!(s.phase, Phase::Ended(Ended::Failed(_)));

@@ -4,7 +4,7 @@
 //! The target for a process with one worker is 64 MiB plus 16 MiB per busy volume. A fast stream
 //! needs twice the latter, so use beyond [`OWN_BYTES`] draws on [`COMMON_BYTES`]. One volume cannot
 //! exhaust that pool, and with many busy volumes the disks are the bottleneck. The remainder covers
-//! unused space in receive buffers.
+//! unused space in receive buffers. Machines with much memory multiply both budgets.
 //!
 //! Replies have a separate per-client budget of the same form, because a client can leave them
 //! unread indefinitely.
@@ -32,10 +32,18 @@ pub(super) const REPLY_BYTES_MAX: u64 = 8 * 1024 * 1024;
 const COMMON_REPLY_BYTES: u64 = 24 * 1024 * 1024;
 
 /// A volume's part.
-#[derive(Default, Debug)]
+#[derive(Debug)]
 pub(in crate::client) struct Memory {
+    /// Multiplies the budgets for writes.
+    factor: u64,
     kept: Part,
     replies: Part,
+}
+
+impl Default for Memory {
+    fn default() -> Self {
+        Self::new(1)
+    }
 }
 
 /// What a volume has of something that all of them have in common.
@@ -73,9 +81,19 @@ fn kept_bytes(engine: &dyn VolumeEngine) -> u64 {
 }
 
 impl Memory {
+    /// Budgets for engines that retain `factor` times the default.
+    pub fn new(factor: u64) -> Self {
+        Self {
+            factor,
+            kept: Part::default(),
+            replies: Part::default(),
+        }
+    }
+
     /// The part of another volume.
     pub fn of_another(&self) -> Self {
         Self {
+            factor: self.factor,
             kept: self.kept.of_another(),
             replies: self.replies.of_another(),
         }
@@ -83,8 +101,8 @@ impl Memory {
 
     /// Whether a volume may take another request.
     pub fn accepts(&self, engine: &dyn VolumeEngine) -> bool {
-        let is_common_left = self.kept.common.get() < COMMON_BYTES;
-        engine.accepting() && (is_common_left || kept_bytes(engine) < OWN_BYTES)
+        let is_common_left = self.kept.common.get() < self.factor * COMMON_BYTES;
+        engine.accepting() && (is_common_left || kept_bytes(engine) < self.factor * OWN_BYTES)
     }
 
     /// Whether more may be read for a client that is owed so many bytes of replies.
@@ -95,7 +113,8 @@ impl Memory {
 
     /// Counts what a volume keeps now, and what each of its clients is owed.
     pub fn count(&mut self, engine: &dyn VolumeEngine, owed: impl Iterator<Item = u64>) {
-        self.kept.set(kept_bytes(engine).saturating_sub(OWN_BYTES));
+        self.kept
+            .set(kept_bytes(engine).saturating_sub(self.factor * OWN_BYTES));
         let beyond = owed.map(|owed| owed.saturating_sub(OWN_REPLY_BYTES));
         self.replies.set(beyond.sum());
     }
@@ -148,6 +167,19 @@ mod tests {
         assert!(second.accepts(&Keeps(OWN_BYTES - 1)));
         drop(first);
         assert!(second.accepts(&most), "what is gone keeps nothing");
+    }
+
+    #[test]
+    fn a_larger_write_buffer_can_fill_until_its_flush_starts() {
+        let config = SessionConfig::new(Default::default(), Default::default());
+        let mut greedy = Memory::new(4);
+        greedy.count(&Keeps(1024 * MIB), iter::empty());
+        assert!(
+            greedy
+                .of_another()
+                .accepts(&Keeps(4 * config.retained_bytes_max / 2))
+        );
+        assert!(!greedy.of_another().accepts(&Keeps(4 * OWN_BYTES)));
     }
 
     #[test]

@@ -19,6 +19,7 @@ use std::io;
 
 use ashlar_platform::clock::{self, Time};
 use ashlar_platform::reactor::{ConnId, Event, ListenerId, Reactor};
+use ashlar_platform::sizing::Resources;
 use ashlar_proto::ids::VolumeId;
 use rustc_hash::FxHashMap;
 use tokio::sync::mpsc;
@@ -88,7 +89,7 @@ impl Worker {
             outbox: VecDeque::new(),
             links,
             exports: Vec::new(),
-            memory: Memory::default(),
+            memory: Memory::new(Resources::available().write_buffer_factor()),
             vacant: Vec::new(),
             by_volume: FxHashMap::default(),
             by_listener: FxHashMap::default(),

@@ -183,6 +183,23 @@ fn empty_disk_commands_succeed_and_misplaced_ones_fail() {
     );
 }
 
+/// Writes into the page cache, on this thread or on a kernel worker.
+fn write_buffered(reactor: &mut Reactor, disk: DiskIndex, command: DiskCommand) {
+    match reactor.disk_cached(disk, command) {
+        Ok(done) => {
+            assert!(
+                !reactor.ring.is_offloading(),
+                "a busy reactor wrote by itself"
+            );
+            done.result.unwrap();
+        }
+        Err(command) => {
+            reactor.disk(disk, command);
+            completions(reactor, 1).pop_first().unwrap().1.unwrap();
+        }
+    }
+}
+
 #[test]
 fn what_is_written_to_the_page_cache_is_there_for_everybody_at_once() {
     const PIECE: usize = 12288;
@@ -198,7 +215,7 @@ fn what_is_written_to_the_page_cache_is_there_for_everybody_at_once() {
     };
     // Nothing was written there: it is for the device.
     assert!(reactor.disk_cached(disk, read(0, 0)).is_err());
-    // More than the kernel is left with, and more buffers than one write takes.
+    // More than the kernel is left with, in unaligned buffers.
     for i in 0..400_u64 {
         let data = stream(i, PIECE);
         let command = DiskCommand::Write {
@@ -207,9 +224,7 @@ fn what_is_written_to_the_page_cache_is_there_for_everybody_at_once() {
             offset: i * PIECE as u64,
             data: data.chunks(1000).map(Bytes::copy_from_slice).collect(),
         };
-        let done = reactor.disk_cached(disk, command).unwrap();
-        assert_eq!(done.token, IoToken(i));
-        done.result.unwrap();
+        write_buffered(&mut reactor, disk, command);
     }
     for i in 0..400_u64 {
         let expected = stream(i, PIECE);
@@ -247,8 +262,7 @@ fn what_was_written_directly_is_not_read_from_the_page_cache() {
         offset,
         data: smallvec![stream(offset, length)],
     };
-    let written = reactor.disk_cached(disk, write(0, 65536, Persistence::Process));
-    written.unwrap().result.unwrap();
+    write_buffered(&mut reactor, disk, write(0, 65536, Persistence::Process));
     reactor.disk(disk, write(4096, 8192, Persistence::Stable));
     let done = completions(&mut reactor, 1).remove(&4096);
     done.unwrap().unwrap();
@@ -263,3 +277,11 @@ fn what_was_written_directly_is_not_read_from_the_page_cache() {
         assert!(reactor.disk_cached(disk, read).is_err(), "at {offset}");
     }
 }
+
+also_offloaded!(
+    disks_read_what_was_written_whatever_the_alignment,
+    disks_discard_and_refuse_to_read_beyond_their_end,
+    empty_disk_commands_succeed_and_misplaced_ones_fail,
+    what_is_written_to_the_page_cache_is_there_for_everybody_at_once,
+    what_was_written_directly_is_not_read_from_the_page_cache,
+);

@@ -298,3 +298,16 @@ fn a_paused_connection_holds_back_its_data_and_its_end() {
     assert!(received && error.is_none());
     assert_eq!(&reactor.input(conn)[..], b"onetwo");
 }
+
+also_offloaded!(
+    a_peer_that_leaves_is_reported_although_its_socket_was_to_be_released,
+    close_after_send_tells_the_peer_at_once_if_there_is_nothing_to_send,
+    a_refused_connection_is_closed_with_the_reason,
+    a_reset_reports_exactly_one_closed_after_what_was_received,
+    the_last_bytes_can_be_read_when_the_peer_has_left,
+    closing_with_operations_in_flight_reports_nothing_and_old_names_find_nothing,
+    close_after_send_delivers_everything_even_if_the_peer_still_sends,
+    close_after_send_delivers_everything_to_a_peer_that_only_listens,
+    over_tcp_the_end_of_the_stream_is_all_that_shows_of_a_peer_that_is_gone,
+    a_paused_connection_holds_back_its_data_and_its_end,
+);

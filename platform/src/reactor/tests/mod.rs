@@ -1,6 +1,7 @@
 //! The reactor against real sockets and files; the peers are plain blocking threads or the reactor itself.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -19,13 +20,33 @@ const LOCAL: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHO
 /// A test that waits longer has failed.
 const PATIENCE: Duration = Duration::from_secs(20);
 
+/// Runs the named tests a second time, on I/O threads.
+macro_rules! also_offloaded {
+    ($($test:ident),* $(,)?) => {
+        mod offloaded {
+            $(#[test]
+            fn $test() {
+                crate::reactor::tests::IO_THREADS.set(3);
+                super::$test();
+            })*
+        }
+    };
+}
+
 mod disks;
 mod ends;
 mod tls;
 pub(super) mod tls_configs;
 
+thread_local! {
+/// The I/O threads that this test's reactors use for every operation.
+static IO_THREADS: Cell<usize> = const { Cell::new(0) };
+}
+
 fn reactor() -> Reactor {
-    Reactor::new(ReactorConfig::default()).unwrap()
+    let mut reactor = Reactor::new(ReactorConfig::default()).unwrap();
+    reactor.ring.force_offload(IO_THREADS.get());
+    reactor
 }
 
 /// Waits until `wanted` picks an event; other events are dropped.
@@ -511,3 +532,14 @@ fn a_closed_listener_accepts_nothing() {
         }
     }
 }
+
+also_offloaded!(
+    echoes_many_tcp_connections,
+    echoes_unix_connections_and_replaces_a_stale_socket_file,
+    frames_of_all_sizes_arrive_in_one_piece_and_stay_unchanged,
+    a_consumer_may_do_anything_to_its_input,
+    partial_sends_continue_and_the_queue_is_counted,
+    a_released_socket_carries_on_elsewhere_without_a_byte_lost,
+    wakes_from_other_threads_are_never_lost,
+    a_reactor_can_be_dropped_with_everything_in_flight,
+);

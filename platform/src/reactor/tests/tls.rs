@@ -191,3 +191,11 @@ fn a_handshake_that_never_ends_is_ended() {
     let error = echo_secured(&mut server).expect("an error");
     assert_eq!(TlsError::of(&error), Some(&TlsError::HandshakeTimeout));
 }
+
+also_offloaded!(
+    a_stream_comes_back_whole_also_to_a_peer_that_is_slow_to_read,
+    a_large_frame_arrives_in_one_piece_and_aligned,
+    a_peer_that_vanishes_leaves_an_error,
+    a_peer_without_tls_gets_an_alert_and_the_server_knows_why,
+    bytes_from_before_tls_are_never_taken_for_bytes_within,
+);

@@ -9,6 +9,7 @@ use anyhow::Context as _;
 use ashlar_platform::grpc::{GuardLayer, Incoming, Security};
 use ashlar_platform::identity::Identity;
 use ashlar_platform::observe::Observer;
+use ashlar_platform::sizing::{self, Resources};
 use ashlar_proto::access::Role;
 use ashlar_proto::rpc::daemon::storage_daemon_server::StorageDaemonServer;
 use clap::Args;
@@ -80,9 +81,14 @@ pub(super) struct Serve {
     /// Serve /metrics, /healthz and /readyz over HTTP on this address.
     #[arg(long, value_name = "IP:PORT")]
     metrics: Option<SocketAddr>,
-    /// Cache this many MiB of page metadata per disk.
-    #[arg(long, default_value_t = 128)]
-    cache_mib: usize,
+    /// Cache this many MiB of page metadata per disk. The default is 1/256 of the memory, or less with
+    /// over 8 disks, and from 128 to 4096.
+    #[arg(long)]
+    cache_mib: Option<usize>,
+    /// Give each disk up to this many extra threads for its socket and disk I/O under load. The default
+    /// is one per four CPUs, up to 4.
+    #[arg(long, value_name = "N", env = "ASHLAR_IO_THREADS", value_parser = clap::value_parser!(u16).range(0..=16))]
+    io_threads: Option<u16>,
     /// Choose when to discard freed space (TRIM or UNMAP on devices, holes in files).
     #[arg(long, value_enum, default_value_t)]
     discard: DiscardPolicy,
@@ -130,6 +136,15 @@ pub(super) fn serve(mut arguments: Serve) -> anyhow::Result<()> {
     if let Some(tls) = tls.as_ref().filter(|_| arguments.data_tls) {
         check_identity(&tls.credentials().identity, &arguments.node_name)?;
     }
+    let resources = Resources::available();
+    sizing::set_io_threads(
+        arguments
+            .io_threads
+            .map_or(resources.io_threads(), usize::from),
+    );
+    let cache_bytes = arguments
+        .cache_mib
+        .map_or(resources.sector_cache_bytes(disks.len()), |mib| mib << 20);
     let config = ServeConfig {
         metadata: arguments.metadata,
         node_name: arguments.node_name,
@@ -142,7 +157,7 @@ pub(super) fn serve(mut arguments: Serve) -> anyhow::Result<()> {
         tls,
         data_tls: arguments.data_tls,
         disks,
-        cache_bytes: arguments.cache_mib << 20,
+        cache_bytes,
         discard: arguments.discard,
         rebuild_bytes_per_second: arguments.rebuild_bandwidth,
     };

@@ -13,7 +13,7 @@ use crate::format::{ENTRY_BYTES, Record, RecordKind};
 use crate::store::api::{StoreCommand, StoreConfig, StoreError};
 use crate::store::device::Device;
 use crate::store::index::replica::Replica;
-use crate::store::load::Load;
+
 use crate::store::request::{Ack, Answer, Stop};
 
 /// Bytes of a watermark record.
@@ -48,7 +48,6 @@ pub(crate) fn seal(
 
 /// Logs watermarks that changed, or whose record is at or below `freed`.
 pub(crate) fn append_watermarks(
-    load: Load,
     device: &mut Device,
     contents: &mut Contents,
     freed: u64,
@@ -62,9 +61,7 @@ pub(crate) fn append_watermarks(
     };
     for slot in 0..contents.index.replicas.len() as u32 {
         if contents.index.by_slot(slot).is_some_and(due) {
-            contents
-                .wal
-                .make_room_for(load, device, WATERMARK_BYTES, out);
+            contents.wal.make_room_for(device, WATERMARK_BYTES, out);
             append_watermark(contents, slot);
         }
     }

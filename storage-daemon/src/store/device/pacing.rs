@@ -34,9 +34,6 @@ const WRITES_PER_PAGE: u32 = 4;
 /// Longest rest after a flush.
 const REST: Duration = Duration::from_millis(15);
 
-/// For so long after a client's write another one is expected.
-const CLIENT_TIME: Duration = Duration::from_secs(1);
-
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Pacer {
@@ -51,8 +48,6 @@ pub(crate) struct Pacer {
     sync: (Time, bool),
     /// The end of the rest, from the first flush after the last write on.
     paused_until: Option<Time>,
-    /// Until when writes of clients are expected.
-    clients_until: Time,
 }
 
 impl Pacer {
@@ -66,7 +61,6 @@ impl Pacer {
             quickest: Duration::MAX,
             sync: (Time(0), false),
             paused_until: None,
-            clients_until: Time(0),
         }
     }
 
@@ -102,14 +96,10 @@ impl Pacer {
     }
 
     /// A client has written, among it so many whole pages that did not go through the log.
-    pub(crate) fn client_writes(&mut self, now: Time, pages: u32) {
+    pub(crate) fn client_writes(&mut self, pages: u32) {
         self.paused_until = None;
-        self.clients_until = now.after(CLIENT_TIME);
-        self.left = self.left.saturating_sub(pages * WRITES_PER_PAGE);
-    }
 
-    pub(crate) fn expects_clients(&self, now: Time) -> bool {
-        now < self.clients_until
+        self.left = self.left.saturating_sub(pages * WRITES_PER_PAGE);
     }
 
     /// When the rest ends, if there is one now.
@@ -163,7 +153,7 @@ mod tests {
     #[test]
     fn pages_of_clients_make_a_stride_shorter() {
         let mut stride = Pacer::new(64);
-        stride.client_writes(Time(0), 10);
+        stride.client_writes(10);
         assert_eq!((0..).take_while(|_| stride.take()).count(), 24);
     }
 

@@ -66,10 +66,7 @@ impl Store {
                 if jobs_first {
                     self.pump_write_back(out);
                 }
-                while self
-                    .contents
-                    .wal
-                    .submit_batch(self.load(), &mut self.device, out)
+                while self.contents.wal.submit_batch(&mut self.device, out)
                     && !self.queue.is_empty()
                 {
                     self.drain_queue(out);
@@ -120,9 +117,8 @@ impl Store {
     }
 
     fn pump_recovery(&mut self, out: &mut Vec<StoreCommand>) {
-        let load = self.load();
         if let Phase::Recovering(recovery) = &mut self.phase
-            && let Err(error) = recovery.pump(load, &mut self.device, &mut self.contents, out)
+            && let Err(error) = recovery.pump(&mut self.device, &mut self.contents, out)
         {
             out.push(StoreCommand::OpenFailed(error.clone()));
             self.phase = Phase::Failed(error);

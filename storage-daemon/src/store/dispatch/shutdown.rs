@@ -38,13 +38,11 @@ impl Store {
             return;
         }
         if self.contents.wal.open_is_empty() {
-            append_watermarks(self.load(), &mut self.device, &mut self.contents, 0, out);
+            append_watermarks(&mut self.device, &mut self.contents, 0, out);
         }
         if !self.contents.wal.open_is_empty() {
             self.contents.wal.request_close();
-            self.contents
-                .wal
-                .submit_batch(self.load(), &mut self.device, out);
+            self.contents.wal.submit_batch(&mut self.device, out);
             return;
         }
         self.final_sync_started = true;

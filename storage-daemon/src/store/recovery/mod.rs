@@ -44,7 +44,6 @@ use crate::store::device::sync::SyncAction;
 use crate::store::device::{Device, block_of};
 use crate::store::index::Index;
 use crate::store::index::sector_cache::{SECTORS_PER_BLOCK, SectorCache};
-use crate::store::load::Load;
 use slots::{SlotFixes, write_slots};
 
 /// Reads in flight.
@@ -166,7 +165,6 @@ impl Recovery {
     /// Submits queued reads, and advances when a step is complete.
     pub(super) fn pump(
         &mut self,
-        load: Load,
         device: &mut Device,
         contents: &mut Contents,
         out: &mut Vec<StoreCommand>,
@@ -195,7 +193,7 @@ impl Recovery {
             if self.outstanding > 0 || !self.reads.is_empty() {
                 break;
             }
-            if !self.next_step(load, device, contents, out)? {
+            if !self.next_step(device, contents, out)? {
                 break;
             }
         }
@@ -205,7 +203,6 @@ impl Recovery {
     /// Starts the next step. Returns false to wait for an event.
     fn next_step(
         &mut self,
-        load: Load,
         device: &mut Device,
         contents: &mut Contents,
 
@@ -297,7 +294,7 @@ impl Recovery {
                         ));
                     }
                     contents.wal.request_close();
-                    contents.wal.submit_batch(load, device, out);
+                    contents.wal.submit_batch(device, out);
                     return Ok(false);
                 }
                 self.step = Step::SealSync;

@@ -298,7 +298,7 @@ fn append_write(
 ) {
     contents.wal.mark_new_data();
     contents.wal.note_write(device.now);
-    device.pacer.client_writes(device.now, staged.len() as u32);
+    device.pacer.client_writes(staged.len() as u32);
     for WritePart { places, target, .. } in parts {
         let key = target.key;
         for &(layer, blocks) in &target.shadowing {

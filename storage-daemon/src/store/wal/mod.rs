@@ -37,9 +37,8 @@ const TRIMS_MAX: u64 = 16 * 1024;
 /// Bytes of one buffer that data of an open batch are copied to.
 const DATA_BUFFER_BYTES: usize = 128 * 1024;
 
-/// Maximum zero-copy buffers per batch. More would cost the kernel more than a copy, and pin more
-/// receive buffers.
-const PIECES_MAX: usize = 3;
+/// Maximum zero-copy buffers per batch: 1 MiB of single blocks.
+const PIECES_MAX: usize = 256;
 
 /// A batch in the WAL.
 #[derive(Debug)]
@@ -665,8 +664,8 @@ mod tests {
     }
 
     #[test]
-    fn little_data_is_written_from_where_it_arrived_and_all_of_it_in_order() {
-        for (durable, pieces) in [(false, PIECES_MAX), (true, 0)] {
+    fn data_is_written_from_where_it_arrived_and_all_of_it_in_order() {
+        for (durable, pieces) in [(false, 12), (true, 1)] {
             let mut log = Wal::new(1 << 20, 0);
             let writes = [1, 2, 3, 4, 5, 6].map(|byte| write(byte, durable));
             for write in &writes {
@@ -676,7 +675,7 @@ mod tests {
             assert_eq!(log.open.data_blocks, 12);
             let submission = log.close().expect("there is room");
             let data = &submission.data[1..];
-            assert_eq!(data.len(), pieces + 1);
+            assert_eq!(data.len(), pieces);
             let arrived = writes[0].data[0].as_ptr();
             assert_eq!(data[0].as_ptr() == arrived, !durable);
             let written: Vec<u8> = data.concat();

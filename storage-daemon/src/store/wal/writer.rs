@@ -7,7 +7,7 @@ use super::{RECORD_BYTES_MAX, Wal};
 use crate::store::api::StoreCommand;
 use crate::store::device::Device;
 use crate::store::device::io_queue::IoOwner;
-use crate::store::load::Load;
+
 use crate::store::request::{Ack, Acks, respond};
 
 impl Wal {
@@ -15,7 +15,7 @@ impl Wal {
     #[inline]
     pub(crate) fn submit_batch(
         &mut self,
-        load: Load,
+
         device: &mut Device,
         out: &mut Vec<StoreCommand>,
     ) -> bool {
@@ -26,13 +26,12 @@ impl Wal {
         if self.open.is_empty() {
             return false;
         }
-        self.write_batch(load, device, out);
+        self.write_batch(device, out);
         !self.overflowed
     }
 
     /// Closes the open batch and writes it, however many are in flight.
-    fn write_batch(&mut self, load: Load, device: &mut Device, out: &mut Vec<StoreCommand>) {
-        let is_bare = self.open.data_blocks == 0;
+    fn write_batch(&mut self, device: &mut Device, out: &mut Vec<StoreCommand>) {
         let Some(submission) = self.close() else {
             debug_assert!(
                 device.geometry.log_is_cramped(),
@@ -57,11 +56,6 @@ impl Wal {
             data: submission.data,
             until: if durable {
                 Persistence::Stable
-            } else if is_bare && load.staging && !device.pacer.expects_clients(device.now) {
-                // A rebuild has the disk to itself, with staged pages in flight. On ext4 a buffered
-                // write would block the thread until they complete, and the device would run dry.
-
-                Persistence::Device
             } else {
                 // Surviving a process crash is enough: other replicas cover a reboot (R5).
                 Persistence::Process
@@ -73,13 +67,13 @@ impl Wal {
     /// together, so without this limit they would accumulate in one oversized header.
     pub(crate) fn make_room_for(
         &mut self,
-        load: Load,
+
         device: &mut Device,
         record_bytes: usize,
         out: &mut Vec<StoreCommand>,
     ) {
         if self.open.record_bytes + record_bytes > RECORD_BYTES_MAX {
-            self.write_batch(load, device, out);
+            self.write_batch(device, out);
         }
     }
 

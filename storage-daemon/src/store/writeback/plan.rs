@@ -58,8 +58,8 @@ impl Pass {
         self.pages.sort();
         // Re-logged records may span several batches. Every superseding record so far is at or
         // below the last of them.
-        self.relog_tombstones(load, device, contents, out);
-        append_watermarks(load, device, contents, end, out);
+        self.relog_tombstones(device, contents, out);
+        append_watermarks(device, contents, end, out);
         let marked = contents.wal.marker() >= end;
         if !marked {
             contents.wal.force_batch();

@@ -22,7 +22,6 @@ use crate::store::index::replica::Replica;
 use crate::store::index::tombstones::Extent;
 use crate::store::index::trims::RUN_CHUNKS;
 use crate::store::index::{Index, PageKey};
-use crate::store::load::Load;
 
 /// The tombstones of one layer of a chunk: (slot, layer, chunk).
 pub(super) type TrimKey = (u32, u32, u32);
@@ -63,7 +62,7 @@ impl Pass {
     /// Logs the tombstones again that cannot be purged yet.
     pub(super) fn relog_tombstones(
         &self,
-        load: Load,
+
         device: &mut Device,
         contents: &mut Contents,
         out: &mut Vec<StoreCommand>,
@@ -86,7 +85,7 @@ impl Pass {
                     _ => {
                         contents
                             .wal
-                            .make_room_for(load, device, records.len() * ENTRY_BYTES, out);
+                            .make_room_for(device, records.len() * ENTRY_BYTES, out);
                         let batch = contents.wal.next_sequence();
                         let is_kept = |e: &Extent| {
                             records
@@ -103,9 +102,7 @@ impl Pass {
                 }
             }
             for run in runs {
-                contents
-                    .wal
-                    .make_room_for(load, device, run.encoded_bytes(), out);
+                contents.wal.make_room_for(device, run.encoded_bytes(), out);
                 let batch = contents.wal.next_sequence();
                 for (range, _) in run.ranges() {
                     contents
