@@ -32,16 +32,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use ashlar_platform::planted::{PlantedBug, planted};
-use ashlar_proto::ids::{
-    ClusterId, DiskId, Epoch, NodeId, PoolId, ReplicaState, SnapshotNumber, VolumeId,
-};
+use ashlar_proto::ids::{ClusterId, DiskId, Epoch, NodeId, PoolId, ReplicaState, VolumeId};
 use ashlar_proto::limits::Limits;
 use ashlar_proto::scrub::ScrubCheckpoint;
 
 pub use self::apply::apply;
 pub(crate) use self::apply::force_promote::already_in_sync;
 pub use self::apply::force_promote::{PromotedPart, Promotion};
-pub use self::apply::groups::{MoveGroups, SPLIT_LEVEL};
+pub use self::apply::groups::{FirstSplit, MoveGroups, SPLIT_LEVEL};
 pub use self::apply::labels::LabelVolume;
 pub use self::apply::migration::Migration;
 pub use self::apply::modify::{LimitsChange, ModifyVolume};
@@ -145,8 +143,7 @@ pub struct State {
     absent: BTreeMap<VolumeId, Attachment>,
     floors: Floors,
     rebuilt: rebuilt::Rebuilt,
-    /// The highest snapshot number of each volume when its groups were last split.
-    splits: BTreeMap<VolumeId, SnapshotNumber>,
+    splits: BTreeMap<VolumeId, FirstSplit>,
     tickets: Tickets,
     /// What every member, daemon and volume client speaks, and the release that raised it; `None`: the first level.
     level: Option<(u32, String)>,

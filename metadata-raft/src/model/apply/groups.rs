@@ -4,12 +4,12 @@
 //! - A split leaves every chunk on the same replicas, in the same states.
 //! - The source of a move keeps a group, and keeps inheriting if it did.
 
-use ashlar_proto::ids::{DiskId, Epoch, GroupIndex, VolumeId};
+use ashlar_proto::ids::{DiskId, Epoch, GroupIndex, SnapshotNumber, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::model::command::{Answer, Refusal, Response};
 use crate::model::volume::{Group, Replica, Volume};
-use crate::model::{Snapshot, State, validate};
+use crate::model::{State, validate};
 
 /// First feature level with these commands.
 pub const SPLIT_LEVEL: u32 = 4;
@@ -29,12 +29,43 @@ pub struct MoveGroups {
     pub to: DiskId,
 }
 
+/// A volume just before its first split.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FirstSplit {
+    /// The highest reserved snapshot number.
+    snapshot: SnapshotNumber,
+    /// The group count.
+    groups: u32,
+}
+
 impl State {
-    /// Whether the groups of a snapshot's volume were split after the snapshot was reserved.
-    pub fn is_split_since(&self, snapshot: &Snapshot) -> bool {
-        self.splits
-            .get(&snapshot.volume)
-            .is_some_and(|number| snapshot.number <= *number)
+    /// Whether a volume's groups were ever split.
+    pub(crate) fn was_split(&self, volume: VolumeId) -> bool {
+        self.splits.contains_key(&volume)
+    }
+
+    /// The groups to show to a snapshot reader that needs a fixed count (G5).
+    pub(crate) fn fixed_groups(
+        &self,
+        volume: &Volume,
+        snapshot: SnapshotNumber,
+        is_session: bool,
+    ) -> Vec<Group> {
+        let groups = &volume.groups;
+        let Some(first) = self.splits.get(&volume.id) else {
+            return groups.clone();
+        };
+        if is_session || snapshot > first.snapshot {
+            let count = groups.len() << (validate::GROUPS_MAX / groups.len()).ilog2();
+            return groups.iter().cycle().take(count).cloned().collect();
+        }
+        let count = first.groups as usize;
+        let mut joined = groups[..count].to_vec();
+        for (g, part) in groups.iter().enumerate() {
+            joined[g % count]
+                .retain(|r| part.iter().any(|p| (p.disk, p.state) == (r.disk, r.state)));
+        }
+        joined
     }
 
     pub(in crate::model) fn split_volume(
@@ -64,7 +95,10 @@ impl State {
         next.groups = volume.groups.iter().cycle().take(groups).cloned().collect();
         next.bump_epoch();
         let next = self.install(next)?;
-        self.splits.insert(id, next.snapshot);
+        self.splits.entry(id).or_insert(FirstSplit {
+            snapshot: next.snapshot,
+            groups: count as u32,
+        });
         Ok(Answer::Volume(next))
     }
 

@@ -265,6 +265,23 @@ impl State {
         self.check_groups_fit(volume, size_bytes, volume.groups.len())
     }
 
+    /// Checks that a volume's disks stay within their provisioning limits if it grows in place.
+    pub(crate) fn check_room_to_grow(
+        &self,
+        volume: &Volume,
+        size_bytes: u64,
+    ) -> Result<(), Refusal> {
+        let Some(pool) = self.pool(volume.pool) else {
+            return Ok(());
+        };
+        let more =
+            share_bytes(size_bytes, volume.groups.len()).saturating_sub(volume.share_bytes());
+        self.check_room(
+            &pool.spec,
+            volume.all_replicas().map(|(_, r)| (r.disk, more)),
+        )
+    }
+
     /// [`Self::check_growth`] with a given group count.
     pub(crate) fn check_groups_fit(
         &self,
@@ -308,14 +325,7 @@ impl State {
         if size_bytes == volume.size_bytes {
             return Ok(Answer::Volume(volume));
         }
-        let more =
-            share_bytes(size_bytes, volume.groups.len()).saturating_sub(volume.share_bytes());
-        if let Some(pool) = self.pool(volume.pool) {
-            self.check_room(
-                &pool.spec,
-                volume.all_replicas().map(|(_, r)| (r.disk, more)),
-            )?;
-        }
+        self.check_room_to_grow(&volume, size_bytes)?;
         let mut next = Volume::clone(&volume);
         next.size_bytes = size_bytes;
         Ok(Answer::Volume(self.install(next)?))

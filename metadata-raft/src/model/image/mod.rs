@@ -15,7 +15,7 @@ use std::io::{self, Read, Write};
 use std::sync::Arc;
 
 use ashlar_proto::floor::Floor;
-use ashlar_proto::ids::{ClusterId, DiskId, Epoch, PoolId, SnapshotNumber, VolumeId};
+use ashlar_proto::ids::{ClusterId, DiskId, Epoch, PoolId, VolumeId};
 use ashlar_proto::limits::Limits;
 use ashlar_proto::scrub::ScrubCheckpoint;
 use serde::{Deserialize, Serialize};
@@ -92,7 +92,7 @@ pub(super) enum Record {
     LinkFloor(VolumeId, Floor),
     Rebuilt(VolumeId, BTreeSet<DiskId>),
     ScrubCheckpoint(VolumeId, ScrubCheckpoint),
-    Split(VolumeId, SnapshotNumber),
+    Split(VolumeId, super::FirstSplit),
 }
 
 fn config() -> bincode::config::Configuration<
@@ -243,7 +243,7 @@ impl State {
         self.rebuilt.records().try_for_each(&mut put)?;
         self.splits
             .iter()
-            .try_for_each(|(v, n)| put(Record::Split(*v, *n)))?;
+            .try_for_each(|(v, s)| put(Record::Split(*v, *s)))?;
         let bytes = bincode::serde::encode_to_vec(Record::End(count), config())?;
         out.write_all(&(bytes.len() as u32).to_le_bytes())?;
         out.write_all(&bytes)?;
@@ -345,7 +345,7 @@ impl State {
             Record::Floor(volume, floor) => self.floors.restore(volume, floor),
             Record::LinkFloor(clone, floor) => self.floors.restore_link(clone, floor),
             Record::Rebuilt(volume, disks) => self.rebuilt.restore(volume, disks),
-            Record::Split(volume, number) => drop(self.splits.insert(volume, number)),
+            Record::Split(volume, first) => drop(self.splits.insert(volume, first)),
             Record::End(_) => {}
         }
         Ok(())

@@ -26,6 +26,7 @@ pub fn plan(
     validate::size("size_bytes", size_bytes)?;
     let may_split = state.level().0 >= SPLIT_LEVEL && size_bytes > volume.size_bytes;
     if may_split
+        && !defers_split(state, volume, size_bytes)
         && let Some(pool) = state.home(volume)
         && let Some(groups) = split_count(state, view, &pool.spec, volume, size_bytes)
     {
@@ -50,6 +51,19 @@ pub fn plan(
         volume: volume.id,
         size_bytes,
     })
+}
+
+/// Whether the first split can wait. It would keep older programs from listing the blocks of the
+/// existing snapshots (G5).
+fn defers_split(state: &State, volume: &Volume, size_bytes: u64) -> bool {
+    let has_snapshots = !volume.layers.live.is_empty() || volume.is_snapshot_pending();
+    let share = share_bytes(size_bytes, volume.groups.len());
+    let mut disks = volume.disks().into_iter().filter_map(|d| state.disk(d));
+    has_snapshots
+        && !state.was_split(volume.id)
+        && disks.all(|d| share <= d.capacity_bytes)
+        && state.check_growth(volume.id, size_bytes).is_ok()
+        && state.check_room_to_grow(volume, size_bytes).is_ok()
 }
 
 /// The new group count; `None` if it stays.

@@ -8,7 +8,7 @@ use tonic::Status;
 
 use crate::consensus::fault::Fault;
 use crate::context::Context;
-use crate::model::{SnapshotState, view};
+use crate::model::{SnapshotState, Volume, view};
 use crate::rpc::convert::{client_key, snapshot_id};
 
 pub(crate) async fn view_snapshot(
@@ -28,14 +28,9 @@ pub(crate) async fn view_snapshot(
             "snapshot {id} does not exist; see `ashlar snapshot list`"
         ))
     })?;
-    // An older caller may be in the middle of a block listing, and would skip the new groups.
-    if !request.follows_splits && state.is_split_since(snapshot) {
-        return Err(Status::failed_precondition(format!(
-            "cannot read snapshot {}: volume {} has gained replica groups since, which this \
-             program does not support; upgrade it",
-            snapshot.name, volume.name
-        ))
-        .into());
+    let mut shown = Volume::clone(volume);
+    if !request.follows_splits {
+        shown.groups = state.fixed_groups(volume, snapshot.number, client.is_some());
     }
     let disks = volume.disks().into_iter().filter_map(|d| state.disk(d));
     let daemons = disks.filter_map(|disk| {
@@ -53,7 +48,7 @@ pub(crate) async fn view_snapshot(
     Ok(pb::SnapshotView {
         ticket: ticket.unwrap_or_default(),
         snapshot: Some(view::snapshot(&state, snapshot)),
-        volume: Some(view::volume(&state, volume)),
+        volume: Some(view::volume(&state, &shown)),
         disks: cx.endpoints(&state, volume),
         daemons: daemons.collect(),
         cluster_id: state.cluster().to_vec(),

@@ -166,11 +166,10 @@ fn an_attached_volume_with_a_snapshot_outgrows_a_disk() {
     let extent = runtime.block_on(listing.next()).unwrap().unwrap();
     assert_eq!((extent.offset, extent.length), (0, OLD_SIZE as u64));
     assert_eq!(runtime.block_on(listing.next()), Ok(None));
-    let refusal = runtime.block_on(view_as_older_program()).unwrap_err();
-    assert!(
-        refusal.message().contains("gained replica groups"),
-        "{refusal}"
-    );
+    let view = runtime.block_on(view_as_older_program()).unwrap();
+    let groups = view.into_inner().volume.unwrap().groups;
+    assert_eq!(groups.len(), 1);
+    assert!(groups[0].replicas.is_empty(), "no disk has every chunk");
 
     // NBD reports the size in the handshake.
     let mut head = connect(&export, "v");

@@ -1,5 +1,7 @@
 //! Growing volumes split their groups, which then spread.
 
+use ashlar_proto::ids::SnapshotNumber;
+
 use super::*;
 use crate::model::{Refusal, SPLIT_LEVEL, Snapshot, Volume};
 use crate::planner::placement::growth;
@@ -76,6 +78,17 @@ fn resize(state: &mut State, id: VolumeId, gib: u64) -> Result<usize, Refusal> {
         },
     )?;
     Ok(state.volume(id).unwrap().groups.len())
+}
+
+/// Splits regardless of the policy.
+fn split_into(state: &mut State, id: VolumeId, gib: u64, groups: u32) {
+    let split = Operation::SplitVolume {
+        volume: id,
+        revision: state.volume(id).unwrap().revision,
+        size_bytes: gib * GIB,
+        groups,
+    };
+    run(state, split);
 }
 
 fn snapshot(state: &mut State) -> Snapshot {
@@ -217,7 +230,7 @@ fn forced_promotion_covers_the_same_chunks_in_parent_and_clone() {
         mark(&mut state, VOLUME, ReplicaState::Stale, |d| d == disk);
         let snapshot = snapshot(&mut state);
         open_only::clone_of(&mut state, CLONE, snapshot.id);
-        resize(&mut state, split, 60).unwrap();
+        split_into(&mut state, split, 60, 4);
         let parts = state
             .promotion_parts(split, disk, &[GroupIndex(3)])
             .unwrap();
@@ -227,15 +240,48 @@ fn forced_promotion_covers_the_same_chunks_in_parent_and_clone() {
 }
 
 #[test]
-fn an_image_records_which_snapshots_precede_a_split() {
+fn snapshots_defer_only_the_first_split() {
     let mut state = attached(3, 1, 1000);
-    let mut snapshot = snapshot(&mut state);
-    assert!(!state.is_split_since(&snapshot));
-    resize(&mut state, VOLUME, 60).unwrap();
-    let mut image = Vec::new();
-    state.for_image().write_image(&mut image).unwrap();
-    let state = State::read_image(&mut image.as_slice()).unwrap();
-    assert!(state.is_split_since(&snapshot));
-    snapshot.number.0 += 1;
-    assert!(!state.is_split_since(&snapshot));
+    snapshot(&mut state);
+    let counts = [100, 101, 401].map(|gib| resize(&mut state, VOLUME, gib).unwrap());
+    assert_eq!(counts, [1, 8, 32]);
+}
+
+#[test]
+fn older_readers_keep_their_group_count_across_splits_and_images() {
+    let mut state = attached(3, 1, 1000);
+    let early = snapshot(&mut state).number;
+    let late = SnapshotNumber(early.0 + 1);
+    let original = volume(&state).groups.clone();
+    assert_eq!(state.fixed_groups(volume(&state), early, true), original);
+    for groups in [2, 8] {
+        split_into(&mut state, VOLUME, 60, groups);
+        let mut image = Vec::new();
+        state.for_image().write_image(&mut image).unwrap();
+        state = State::read_image(&mut image.as_slice()).unwrap();
+        assert_eq!(state.fixed_groups(volume(&state), early, false), original);
+        for (number, is_session) in [(early, true), (late, true), (late, false)] {
+            assert_eq!(
+                state.fixed_groups(volume(&state), number, is_session).len(),
+                64
+            );
+        }
+    }
+}
+
+#[test]
+fn older_readers_see_only_replicas_that_have_all_chunks_of_a_group() {
+    let mut state = attached(3, 2, 1000);
+    let number = snapshot(&mut state).number;
+    split_into(&mut state, VOLUME, 80, 2);
+    for whole in [2, 1, 0] {
+        assert!(round(&mut state, None));
+        mark(&mut state, VOLUME, ReplicaState::InSync, |_| true);
+        let volume = volume(&state);
+        let joined = state.fixed_groups(volume, number, false);
+        assert_eq!(joined[0].len(), whole);
+        assert!(joined[0].iter().all(|r| volume.groups_on(r.disk) == 2));
+        let split = state.fixed_groups(volume, number, true);
+        assert!(split.chunks(2).all(|pair| pair == volume.groups));
+    }
 }
