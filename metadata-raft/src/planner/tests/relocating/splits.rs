@@ -285,3 +285,23 @@ fn older_readers_see_only_replicas_that_have_all_chunks_of_a_group() {
         assert!(split.chunks(2).all(|pair| pair == volume.groups));
     }
 }
+
+#[test]
+fn rebalancing_counts_all_groups_that_a_move_takes() {
+    let mut state = attached(3, 2, 100);
+    split_into(&mut state, VOLUME, 40, 4);
+    assert!(
+        !round(&mut state, None),
+        "the two disks would only swap their fills"
+    );
+}
+
+#[test]
+fn rebalancing_does_not_join_groups_that_would_spread_again() {
+    let mut state = attached(3, 2, 200);
+    split_into(&mut state, VOLUME, 80, 2);
+    assert_eq!(spread(&mut state, VOLUME), 40);
+    // Joining the groups would turn this node's 140 and 40 GiB into 100 and 80.
+    create(&mut state, 1, 100 * GIB, &[disk_id(1, 1)]);
+    assert!(!round(&mut state, None));
+}

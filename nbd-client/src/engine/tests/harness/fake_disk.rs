@@ -307,6 +307,11 @@ impl FakeDisk {
                     .retain(|_, c| c.data.is_some() || c.version > below);
                 Ok(ReplyBody::Flush)
             }
+            RequestBody::Seal(watermark) => {
+                self.flush();
+                self.watermark = self.watermark.max(*watermark);
+                Ok(ReplyBody::Flush)
+            }
             RequestBody::Collect(collect) => {
                 let entries = self.entries(|place, c| {
                     place.0 % collect.group_count == collect.group.0
@@ -361,7 +366,6 @@ impl FakeDisk {
             | RequestBody::Present(_)
             | RequestBody::Join(_)
             | RequestBody::Forward(_)
-            | RequestBody::Seal(_)
             | RequestBody::Confirm(_) => Err(Status::Invalid),
         }
     }

@@ -77,7 +77,14 @@ impl World {
                 }
             }
             MetadataRequest::ReportHeld { .. } => return,
-            MetadataRequest::RaiseFloor { .. } => unreachable!("this world records no floors"),
+            MetadataRequest::RaiseFloor { epoch, floor } => {
+                if self.view.is_held_by(id) && self.view.epoch == epoch {
+                    self.view.floor = Some(floor);
+                    self.view.revision += 1;
+                    self.notify();
+                }
+                return;
+            }
             MetadataRequest::Share { .. }
             | MetadataRequest::PutOut { .. }
             | MetadataRequest::Follows { .. } => {

@@ -2,6 +2,7 @@
 
 pub mod eviction;
 pub mod exclusion;
+pub mod floor;
 pub mod forced_promotion;
 pub mod maintenance;
 pub mod open;
