@@ -14,6 +14,7 @@ use std::fs;
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use rustix::fs::OFlags;
@@ -234,7 +235,31 @@ fn open_of(devices: &Path, path: &Path, wanted: &str) -> io::Result<Option<fs::F
 /// # Errors
 /// If it cannot be opened, or written.
 pub fn write_back(path: &Path) -> io::Result<()> {
-    fs::File::open(path)?.sync_all()
+    run_child(Command::new("sync").arg("-d").arg(path)).or_else(|error| {
+        tracing::warn!(device = %path.display(), %error, "`sync` failed; syncing in this process");
+        fs::File::open(path)?.sync_all()
+    })
+}
+
+/// Runs a command that waits uninterruptibly for a device's requests. A thread in that wait would
+/// outlive a crash and keep this process's descriptors, so no successor could serve the requests.
+fn run_child(command: &mut Command) -> io::Result<()> {
+    let output = command.output()?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let why = String::from_utf8_lossy(&output.stderr);
+    Err(io::Error::other(format!(
+        "{} ({})",
+        why.trim(),
+        output.status
+    )))
+}
+
+/// Writes a setting of a block queue, which waits for the requests in flight.
+fn write_queue_setting(file: &Path, value: &str) -> io::Result<()> {
+    let arguments = ["-c", r#"echo "$1" >"$2""#, "sh", value];
+    run_child(Command::new("sh").args(arguments).arg(file)).or_else(|_| fs::write(file, value))
 }
 
 /// Two connected sockets: one for a worker, one for the kernel.
@@ -311,7 +336,7 @@ pub fn connect(spec: &Spec, sockets: &[OwnedFd]) -> Result<u32, DeviceError> {
     let index = Nbd::open()?.connect(&spec.request(sockets))?;
     let queue = sysfs(index).join("queue");
     let set = |name: &str, value: u64| {
-        if let Err(error) = fs::write(queue.join(name), value.to_string()) {
+        if let Err(error) = write_queue_setting(&queue.join(name), &value.to_string()) {
             tracing::debug!(index, name, %error, "cannot change a queue setting of the device");
         }
     };
@@ -381,7 +406,7 @@ pub fn require_nbd() -> Result<(), DeviceError> {
 
 /// Tries to load a kernel module, and logs the outcome.
 fn modprobe(module: &str, parameters: &[&str]) {
-    let mut command = std::process::Command::new("modprobe");
+    let mut command = Command::new("modprobe");
     match command.arg(module).args(parameters).output() {
         Ok(output) if output.status.success() => {
             tracing::info!("loaded the {module} kernel module")
@@ -400,6 +425,16 @@ fn modprobe(module: &str, parameters: &[&str]) {
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_child_writes_a_queue_setting() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("nr requests");
+        write_queue_setting(&file, "255").unwrap();
+        // The fallback writes no newline.
+        assert_eq!(fs::read_to_string(&file).unwrap(), "255\n");
+        assert!(write_queue_setting(dir.path(), "255").is_err());
+    }
 
     #[test]
     fn a_dropped_socket_is_told_from_a_kept_one() {

@@ -15,6 +15,7 @@ use ashlar_proto::ids::VolumeId;
 
 use super::{
     DISCARD_BYTES_MAX, DeviceError, NODE_POLL, TIMEOUT_SECONDS, block_size_bytes, modprobe, system,
+    write_queue_setting,
 };
 
 /// Older kernels cannot delete a device that is still open, and have no feature flag for that.
@@ -154,7 +155,7 @@ pub fn tune(index: u32) -> Result<(), DeviceError> {
         ("scheduler", "none".to_owned()),
         ("nr_requests", (QUEUE_DEPTH - 1).to_string()),
     ] {
-        if let Err(error) = fs::write(sysfs(index).join("queue").join(name), value) {
+        if let Err(error) = write_queue_setting(&sysfs(index).join("queue").join(name), &value) {
             tracing::warn!(index, name, %error, "cannot tune a ublk device; restarts may pause it longer");
         }
     }

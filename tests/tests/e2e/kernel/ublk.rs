@@ -156,6 +156,34 @@ fn grows_online(node: &mut AttachNode) -> bool {
     node.run("(echo 6.16; uname -r) | sort -CV").0 == 0
 }
 
+/// The only ublk test of `make test`, so it stays short.
+#[test]
+fn a_crash_during_a_detach_loses_no_cached_write() {
+    if !ready() {
+        return;
+    }
+    let f = &mut Fixture::boot(None);
+    f.limit_writes("10");
+    f.attach("");
+    // Every other block, so that requests do not merge. Descriptor 3 keeps dd's close from syncing.
+    let detach = f.background(
+        "head -c 4K /dev/zero >model; head -c 4K /dev/urandom >>model
+         for i in {1..11}; do cat model model >twice; mv twice model; done
+         exec 3<$DEV
+         dd if=model of=$DEV bs=4K conv=sparse
+         ! /share/nbd-client detach data",
+    );
+    f.wait("read r w <$SYS/inflight; ((w > 0)) && grep -qsx sync /proc/*/comm");
+    f.restart("KILL", "");
+    f.wait_state("attached");
+    f.limit_writes("none");
+    let (status, output) = f.node.finish(detach, DEADLINE);
+    assert_eq!(status, 0, "{output}");
+    f.sh("dd if=$DEV bs=1M count=16 iflag=direct | cmp - model");
+    f.detach("");
+    assert_no_kernel_warning(&mut f.node);
+}
+
 #[test]
 fn a_device_serves_every_operation() {
     if !ready() {
