@@ -79,6 +79,13 @@ fn close(w: &mut World, client: usize) {
 
 /// Interrupts a scrub after each of its events in turn, and lets another primary finish it.
 fn interrupt_everywhere(groups: usize, interrupt: impl Fn(&mut World, usize)) {
+    after_each_event(groups, |w, c| {
+        interrupt(w, c);
+        w.open(|_| {});
+    });
+}
+
+fn after_each_event(groups: usize, action: impl Fn(&mut World, usize)) {
     for events in 0.. {
         let (mut w, c) = faulty(groups);
         begin(&mut w, c);
@@ -88,8 +95,7 @@ fn interrupt_everywhere(groups: usize, interrupt: impl Fn(&mut World, usize)) {
         if w.view.scrub == 0 {
             return assert!(events > 100);
         }
-        interrupt(&mut w, c);
-        w.open(|_| {});
+        action(&mut w, c);
         finish_faulty(&mut w, &format!("after {events} events"));
     }
 }
@@ -115,6 +121,15 @@ fn a_checkpoint_holds_under_a_multiplied_group_count() {
         close(w, c);
         w.view.groups = vec![w.view.groups[0].clone(); 6];
         w.bump();
+    });
+}
+
+#[test]
+fn findings_are_exact_after_a_split_under_the_running_primary() {
+    after_each_event(2, |w, _| {
+        w.view.groups.extend_from_within(..);
+        w.bump();
+        w.notify();
     });
 }
 
