@@ -143,7 +143,7 @@ storage:
   dataDir: /var/lib/ashlar/daemon
   # Page metadata (sector) cache per disk. `auto` follows the memory limit, or the node's memory.
   cacheMiBPerDisk: auto
-  # Extra threads per disk for socket copies, TLS and WAL writes. `auto` follows the CPU limit, or the node's CPUs.
+  # Extra threads per disk for socket and disk I/O under load. `auto` follows the CPU limit, or the node's CPUs.
   ioThreads: auto
   # Limit of rebuild traffic to a disk per second, such as `200MiB`. "0" is unlimited.
   rebuildBandwidth: "0"
@@ -211,11 +211,11 @@ nbdClient:
   stateDir: /var/lib/ashlar/nbd
   # Host directory of the sockets for the CSI driver and for the node's own disks.
   runDir: /run/ashlar
-  # Reactor threads, over which volumes are spread. `auto` follows the limits, or the node's CPUs.
+  # Worker threads, over which volumes are spread. `auto` follows the limits, or the node's CPUs and memory.
   threads: auto
-  # Extra threads per reactor thread for socket copies and TLS. `auto` follows the CPU limit, or the node's CPUs.
+  # Extra threads per worker for socket I/O under load. `auto` follows the CPU limit, or the node's CPUs.
   ioThreads: auto
-  # Resource requests and limits.
+  # Resource requests and limits. Each busy volume retains 16 to 64 MiB of writes; see docs/install/requirements.md.
   resources:
     requests:
       cpu: 250m
