@@ -91,7 +91,7 @@ fn row(gib: u64, id: &'static str, title: &str, unit: &'static str, value: f64, 
 struct Run {
     rig: Rig,
     gib: u64,
-    /// After a restart with an almost empty disk.
+    /// After a clean restart of the same disk with one block: the cost that does not follow the data.
     empty: Counters,
     rows: Vec<Row>,
 }
@@ -146,6 +146,14 @@ impl Run {
             bytes / 1024.0 / self.gib as f64,
             below,
         );
+    }
+
+    /// Records an absolute figure, which has no limit.
+    fn record_total(&mut self, id: &'static str, title: &str, bytes: f64) {
+        let mib = bytes / f64::from(1 << 20);
+        let mut total = row(self.gib, id, title, "MiB", mib, f64::MAX);
+        total.bar.clear();
+        self.rows.push(total);
     }
 
     /// Overwrites random blocks of the filled part. Returns their bytes.
@@ -241,11 +249,16 @@ impl Run {
     }
 
     fn restarts(&mut self) -> Result<()> {
+        self.record_total(
+            "restart-baseline",
+            "restart baseline, read with an empty disk",
+            self.empty.read,
+        );
         self.rig.stop_all()?;
         let clean = self.rig.start_all()?.read;
         self.record_per_tib(
             "restart-clean",
-            "read by a clean restart",
+            "read by a clean restart, less the baseline",
             clean - self.empty.read,
             512.0,
         );
@@ -253,9 +266,20 @@ impl Run {
         let killed = self.rig.start_all()?.read;
         self.record_per_tib(
             "restart-killed",
-            "read after kill -9, less the WAL",
+            "read after an idle kill -9, less baseline and WAL",
             killed - self.empty.read - LOG_BYTES as f64,
             512.0,
+        );
+        // The idle disk had no WAL records to replay, and no write-back intent.
+        self.rig.attach("v")?;
+        self.change(LOG_BYTES / 4096)?;
+        self.rig.detach();
+        self.rig.ashlar("dev kill daemon-1")?;
+        let written = self.rig.start_all()?.read;
+        self.record_total(
+            "restart-written",
+            "read in total after writes and kill -9",
+            written,
         );
         Ok(())
     }
@@ -279,7 +303,7 @@ impl Run {
         );
         self.record_per_tib(
             "resync",
-            "read to resync one block",
+            "read by the target to resync one block",
             self.rig.at_rest()?.read - opened,
             64.0,
         );
@@ -301,13 +325,13 @@ impl Run {
         let restarted = self.rig.start_all()?;
         self.record_per_tib(
             "memory",
-            "memory with 24 snapshots",
+            "index memory with 24 snapshots",
             restarted.memory - self.empty.memory,
             256.0,
         );
         self.record_per_tib(
             "restart-snapshots",
-            "read by a restart with them",
+            "read by a restart with them, less the baseline",
             restarted.read - self.empty.read,
             512.0,
         );

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use ashlar_bench::machine;
+use ashlar_platform::sizing::Resources;
 
 use crate::harness::cluster::{Cluster, Server, Transport};
 use crate::harness::fio::Running;
@@ -15,6 +16,8 @@ use crate::scenarios::compare::ashlar::{Ashlar, VOLUME};
 use crate::scenarios::compare::plan::Plan;
 
 const MIB: f64 = 1_048_576.0;
+/// With the smallest write buffer. Larger machines retain more unflushed writes.
+const CLIENT_MIB_MAX: f64 = 80.0;
 /// Volumes that are exported and not used, for the idle cost.
 const IDLE_VOLUMES: usize = 50;
 const IDLE_VOLUME_SIZE: &str = "64MiB";
@@ -61,7 +64,7 @@ fn memory_rows(ashlar: &Ashlar, plan: Plan) -> Result<Vec<Row>> {
             "peak memory of nbd-client, 1 busy volume",
             "MiB",
             client,
-            64.0 + 16.0,
+            CLIENT_MIB_MAX * Resources::available().write_buffer_factor() as f64,
         ),
         limit_row(
             "rss-metadata",
