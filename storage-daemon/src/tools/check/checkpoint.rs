@@ -1,8 +1,8 @@
 //! Comparison of the index checkpoint with the sectors.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_proto::ids::PAGE_SIZE;
+use ashlar_proto::ids::{PAGE_SIZE, Version};
 
 use super::sectors::{ChunkContents, Chunks};
 use super::{Check, Image, Place};
@@ -15,6 +15,8 @@ use crate::format::{
 struct Chain {
     pages: BTreeSet<u32>,
     chunks: Chunks,
+    /// By replica, the bound on versions outside the WAL. A write above it skips the comparison.
+    bounds: BTreeMap<u64, Version>,
     /// Pages whose sectors may be old or new.
     intent: BTreeSet<Place>,
 }
@@ -22,13 +24,21 @@ struct Chain {
 impl Chain {
     fn apply(&mut self, entry: CheckpointEntry, is_intent: bool) {
         let chunk = self.chunks.entry((entry.replica, entry.chunk)).or_default();
+        let bound = self.bounds.entry(entry.replica).or_default();
         match entry.change {
-            CheckpointChange::Bound { .. } => return,
+            CheckpointChange::Bound { stored_highest, .. } => {
+                *bound = stored_highest.max(*bound);
+                return;
+            }
             CheckpointChange::More => {}
-            CheckpointChange::Chunk { fingerprint, .. } => {
+            CheckpointChange::Chunk {
+                fingerprint,
+                highest,
+            } => {
                 *chunk = ChunkContents {
                     fragments: Vec::new(),
                     fingerprint,
+                    highest,
                 }
             }
             CheckpointChange::Page {
@@ -36,8 +46,10 @@ impl Chain {
                 page,
                 before,
                 after,
-                ..
+                highest,
             } => {
+                *bound = highest.max(*bound);
+                chunk.highest = chunk.highest.max(highest);
                 chunk
                     .fragments
                     .retain(|f| (f.layer, f.page) != (layer, page));
@@ -66,7 +78,9 @@ impl Chain {
                 .filter(|f| !self.intent.contains(&(replica, chunk, f.layer, f.page)))
                 .collect()
         };
+        let bound = self.bounds.get(&replica).copied().unwrap_or_default();
         settled(listed) == settled(found)
+            && found.highest <= listed.highest.min(bound)
             && [found.fingerprint, Fingerprint::UNKNOWN].contains(&listed.fingerprint)
     }
 }
@@ -130,5 +144,45 @@ impl<I: Image + ?Sized> Check<'_, I> {
             }
         }
         Ok(chain)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_version_above_the_bound_of_its_chunk_or_replica_disagrees() {
+        let found = ChunkContents {
+            highest: Version::new(1, 5),
+            ..ChunkContents::default()
+        };
+        for (of_replica, of_chunk, agrees) in
+            [(5, 5, true), (7, 6, true), (4, 5, false), (5, 4, false)]
+        {
+            let (stored_highest, highest) =
+                (Version::new(1, of_replica), Version::new(1, of_chunk));
+            let mut chain = Chain::default();
+            for change in [
+                CheckpointChange::Bound {
+                    layer: 0,
+                    highest,
+                    stored_highest,
+                },
+                CheckpointChange::Chunk {
+                    highest,
+                    fingerprint: found.fingerprint,
+                },
+            ] {
+                let entry = CheckpointEntry {
+                    replica: 1,
+                    chunk: 0,
+                    change,
+                    fragments: Default::default(),
+                };
+                chain.apply(entry, false);
+            }
+            assert_eq!(chain.agrees((1, 0), &found), agrees);
+        }
     }
 }

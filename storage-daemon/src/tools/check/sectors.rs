@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_proto::ids::{BLOCKS_PER_PAGE, SnapshotNumber};
+use ashlar_proto::ids::{BLOCKS_PER_PAGE, SnapshotNumber, Version};
 
 use super::{Check, Image};
 use crate::format::{
@@ -15,6 +15,8 @@ use crate::format::{
 pub(super) struct ChunkContents {
     pub(super) fragments: Vec<Fragment>,
     pub(super) fingerprint: Fingerprint,
+    /// An upper bound on the versions of its data.
+    pub(super) highest: Version,
 }
 
 /// By replica number and chunk.
@@ -113,6 +115,7 @@ impl<I: Image + ?Sized> Check<'_, I> {
         // What the log holds may be written back already, and its sector not yet.
         let verifies = self.data && (self.report.clean || !self.logged.contains(&place));
         let mut fingerprint = Fingerprint::default();
+        let mut highest = Version::ZERO;
         for (index, block) in blocks {
             let number = u16::from(fragment.page) * BLOCKS_PER_PAGE as u16 + u16::from(index);
             fingerprint = fingerprint + Fingerprint::of_block(number, &block);
@@ -121,6 +124,7 @@ impl<I: Image + ?Sized> Check<'_, I> {
                 StoredState::Bad | StoredState::BadUnversioned => self.report.known_bad_blocks += 1,
                 StoredState::Data => {
                     self.report.data_blocks += 1;
+                    highest = highest.max(block.version);
                     let slot = fragment.slot_of(index);
                     if verifies
                         && !self.matches(
@@ -137,6 +141,7 @@ impl<I: Image + ?Sized> Check<'_, I> {
         }
         let contents = self.chunks.entry((replica, chunk)).or_default();
         contents.fragments.push(fragment);
+        contents.highest = contents.highest.max(highest);
         contents.fingerprint = contents.fingerprint + fingerprint;
     }
 
