@@ -2,7 +2,7 @@
 //!
 //! An input: a byte that chooses the image (bits 0 and 1, or bits 0 and 7 for format 2), whether checksums are made right again (bit 2, and bit 3 for the
 //! chain of the log), and what is done after opening (bits 4 to 6); then patches: region, index, offset (16 bits), length,
-//! bytes.
+//! bytes. In format 2, bit 1 grows the device, and bit 3 also covers the checkpoint's chain.
 //!
 //! Invariants of the disk: commands complete at once and in order; what was written is there.
 
@@ -19,8 +19,10 @@ use ashlar_proto::ids::{
 use ashlar_proto::layers::LayerList;
 use ashlar_proto::wire::{self, BlockState};
 use bytes::Bytes;
+use storage_daemon::check::check_image;
 use storage_daemon::format::{
-    Geometry, PAGE_SECTOR_BYTES, SLOT_BYTES, SUPERBLOCK_OFFSETS, Superblock, salt_of,
+    FRAME_HEADER_BYTES, Geometry, PAGE_SECTOR_BYTES, SLOT_BYTES, SUPERBLOCK_OFFSETS, Superblock,
+    salt_of,
 };
 use storage_daemon::store::{
     FormatOptions, Store, StoreCommand, StoreConfig, StoreError, StoreEvent, StoreReply,
@@ -115,9 +117,10 @@ impl Opened {
     }
 
     fn carry_out(&mut self, command: DiskCommand) -> DiskCompletion {
+        let size = self.image.len() as u64;
         let on_disk = |offset: u64, length: usize| {
             let end = offset.checked_add(length as u64).expect("an end");
-            assert!(end <= SIZE, "{offset}+{length} is beyond the disk");
+            assert!(end <= size, "{offset}+{length} is beyond the disk");
             offset as usize..end as usize
         };
         let (token, bytes) = match command {
@@ -451,18 +454,46 @@ fn magic(image: &[u8], at: usize, expected: &[u8]) -> bool {
     image.get(at..at + expected.len()) == Some(expected)
 }
 
+fn u32_at(image: &[u8], at: usize) -> u32 {
+    u32::from_le_bytes([0, 1, 2, 3].map(|i| image[at + i]))
+}
+
+/// Corrects the checksums of the frames that a superblock references, and its copy of the last one.
+fn reseal_checkpoint(image: &mut [u8], superblock: usize) {
+    let g = geometry();
+    let mut page = u32_at(image, superblock + 192);
+    for index in 0..u32_at(image, superblock + 196).min(g.page_count) {
+        let at = g.page_offset(page) as usize;
+        if page >= g.page_count || !magic(image, at, b"ACKP") {
+            return;
+        }
+        if index > 0 {
+            image.copy_within(superblock + 208..superblock + 212, at + 16);
+        }
+        let length = (u32_at(image, at + 12) as usize).clamp(FRAME_HEADER_BYTES, PAGE_SIZE);
+        seal(&mut image[at..at + length], 8);
+        image.copy_within(at + 8..at + 12, superblock + 208);
+        page = u32_at(image, at + 20);
+    }
+}
+
 /// Makes every checksum right, as somebody would who wants to be believed; with `chain`, what a batch says of its predecessor, too.
 fn reseal(image: &mut [u8], chain: bool) {
     let g = geometry();
     for at in SUPERBLOCK_OFFSETS {
+        if chain {
+            reseal_checkpoint(image, at as usize);
+        }
         seal(&mut image[at as usize..at as usize + 512], 12);
     }
     for slot in 0..SLOTS as usize {
         for copy in [0, 4096] {
             let at = g.slots_offset as usize + slot * SLOT_BYTES + copy;
             if magic(image, at, b"ARPL") {
-                let number = |at: usize| u32::from_le_bytes([0, 1, 2, 3].map(|i| image[at + i]));
-                let (area, length) = (usize::from(image[at + 88] & 1), number(at + 80) as usize);
+                let (area, length) = (
+                    usize::from(image[at + 88] & 1),
+                    u32_at(image, at + 80) as usize,
+                );
                 let body = at - copy + 8192 + area * 28 * 1024;
                 let sum = crc32c::crc32c(&image[body..body + length.min(28 * 1024)]);
                 put(image, at + 84, &sum.to_le_bytes());
@@ -511,6 +542,11 @@ pub fn check(input: &[u8]) {
     if mode & 4 != 0 {
         reseal(&mut image, mode & 8 != 0);
     }
+    if mode & 130 == 130 {
+        image.resize(2 * SIZE as usize, 0);
+    }
+    // The offline checker must not panic either.
+    check_image(&image[..], true);
     let mut opened = Opened::open(image, 4);
     if let Some(error) = &opened.refused {
         assert!(!opened.ready, "{error}");
@@ -555,10 +591,15 @@ pub fn check(input: &[u8]) {
     }
 }
 
+/// A patch of one byte in the first checkpoint frame of the format 2 image at rest.
+fn frame_patch(offset: u8) -> [u8; 6] {
+    [7, u32_at(&images()[4], 192) as u8, offset, 0, 1, 0x7f]
+}
+
 /// Inputs that reach deep: each image as it is, each kind of structure hit, with and without right checksums.
 pub fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
-    for image in [0, 1, 2, 3, 128, 129] {
+    for image in [0, 1, 2, 3, 128, 129, 130, 131] {
         for mode in [0, 16, 32, 64, 112] {
             seeds.push(vec![image | mode]);
         }
@@ -583,8 +624,22 @@ pub fn seeds() -> Vec<Vec<u8>> {
             }
         }
     }
+    seeds.extend(
+        [20, 24, 32, 40, 44, 45]
+            .map(|offset| [&[128 | 12 | 112][..], &frame_patch(offset)].concat()),
+    );
     // The names that the images use, so that the fuzzer knows their form.
     let image = &images()[2];
     assert!(Superblock::decode(image).is_ok());
     seeds
+}
+
+#[test]
+fn a_patched_checkpoint_is_accepted_once_resealed() {
+    let mut image = images()[4].clone();
+    // The frame's sector generation.
+    patch(&mut image, &frame_patch(27));
+    assert_eq!(check_image(&image[..], false).checkpoint_pages, 0);
+    reseal(&mut image, true);
+    assert!(check_image(&image[..], false).checkpoint_pages > 0);
 }

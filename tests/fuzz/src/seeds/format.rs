@@ -355,6 +355,7 @@ pub fn log_record() -> Vec<Vec<u8>> {
             16,
         ),
         record(K::Trim, 0, 1024),
+        record(K::TrimChunks(0b1011), 0, 1024),
         record(K::Erase, 5, 1),
         record(K::Bad, 6, 1),
         record(K::BadUnversioned, 6, 1),
@@ -431,7 +432,71 @@ pub fn page_metadata() -> Vec<Vec<u8>> {
         ..Default::default()
     };
     let slots = [None, Some(link)].map(|l| header(l).encode().to_vec());
-    [vec![free, owned], slots.into()].concat()
+    [
+        vec![free, owned],
+        slots.into(),
+        pack_and_frame(&sector.blocks),
+    ]
+    .concat()
+}
+
+/// A pack sector, and the body of a checkpoint frame with every kind of entry.
+fn pack_and_frame(blocks: &[format::PageBlock]) -> Vec<Vec<u8>> {
+    use format::CheckpointChange as C;
+    let (replica, chunk, layer, page) = (9, 2, 3, 0);
+    let mut pack = format::PackSector {
+        physical: 7,
+        replica,
+        generation: 8,
+        ..Default::default()
+    };
+    pack.slots[1] = format::PackedBlock {
+        chunk,
+        layer,
+        block: 1,
+        stored: blocks[0],
+    };
+    let mut sector = vec![0; 512];
+    pack.encode_into(&mut sector, 0x5a17);
+    let fragments = [
+        format::Fragment::data_page(layer, page, 6, blocks),
+        format::Fragment::packed(7, 1, &pack.slots[1]),
+    ];
+    let (highest, fingerprint) = (version(6), format::Fingerprint(5));
+    let mut frames = format::FrameBuilder::default();
+    for change in [
+        C::Bound {
+            layer,
+            highest,
+            stored_highest: highest,
+        },
+        C::Chunk {
+            highest,
+            fingerprint,
+        },
+        C::More,
+        C::Page {
+            layer,
+            page,
+            highest,
+            before: fingerprint,
+            after: fingerprint,
+        },
+    ] {
+        frames.push(&format::CheckpointEntry {
+            replica,
+            chunk,
+            change,
+            fragments: fragments.into(),
+        });
+    }
+    vec![
+        sector,
+        frames
+            .finish()
+            .remove(0)
+            .split_off(format::FRAME_HEADER_BYTES),
+    ]
 }
 
 /// Of the target.
@@ -462,5 +527,17 @@ pub fn superblock() -> Vec<Vec<u8>> {
         &[1, 4, 0, 0, 0],
     ]
     .concat();
-    vec![superblock.encode().to_vec(), asked]
+    let grown = format::Superblock {
+        format: format::FORMAT_2,
+        checkpoint: Some(format::CheckpointRoot {
+            first_page: 1,
+            frames: 3,
+            intent_frames: 1,
+            image_frames: 1,
+            checksum: 11,
+        }),
+        geometry: superblock.geometry.grown(256 << 20).expect("more pages"),
+        ..superblock
+    };
+    vec![superblock.encode().to_vec(), grown.encode().to_vec(), asked]
 }

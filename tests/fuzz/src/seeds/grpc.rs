@@ -288,6 +288,29 @@ fn others() -> Vec<Vec<u8>> {
             },
         ),
         ask(
+            "SaveScrub",
+            &pb::SaveScrubRequest {
+                volume_id: id(VOLUME),
+                client_id: id(CLIENT),
+                epoch: 3,
+                number: 1,
+                checkpoint: Some(pb::ScrubCheckpoint {
+                    sequence: 1,
+                    next_chunk: 2,
+                    ..Default::default()
+                }),
+            },
+        ),
+        // Larger than a disk, so the groups split.
+        ask(
+            "ResizeVolume",
+            &pb::ResizeVolumeRequest {
+                volume_id: id(VOLUME),
+                size_bytes: 9 << 37,
+                ..Default::default()
+            },
+        ),
+        ask(
             "SetTicketPolicy",
             &pb::SetTicketPolicyRequest {
                 policy: pb::TicketPolicy::Issue.into(),

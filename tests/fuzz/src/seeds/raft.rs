@@ -8,6 +8,7 @@ use ashlar_proto::ids::{
 use ashlar_proto::placement::Placement;
 use ashlar_proto::replica_list;
 use ashlar_proto::rpc::daemon::{DiskInfo, DiskReplicas, ReplicaInfo};
+use ashlar_proto::scrub::ScrubCheckpoint;
 use metadata_raft::model;
 use metadata_raft::model::{
     AttachMode, Attacher, ChangeReplicas, CloneVolume, Command, CommitSnapshot, CreateVolume, Disk,
@@ -366,6 +367,53 @@ fn operations() -> Vec<Operation> {
     ]
 }
 
+/// The commands of feature level 4 as an input of `raft_log`, and the state that they leave.
+fn level_4() -> (Vec<u8>, State) {
+    let (mut state, mut commands) = (cluster(), Vec::new());
+    let (volume, from, to) = (VOLUME, DiskId([1; 16]), DiskId([4; 16]));
+    let mut run = |operation: Operation| {
+        let next = command(commands.len(), operation);
+        apply(&mut state, &next).expect("an accepted command");
+        commands.push(body(&next));
+        let changed = state.volume(volume).expect("the volume");
+        (changed.epoch, changed.revision)
+    };
+    run(Operation::RaiseLevel {
+        level: model::SPLIT_LEVEL,
+        release: level::RELEASE.into(),
+    });
+    run(Operation::OpenVolume(open()));
+    let (epoch, _) = run(Operation::BeginScrubs {
+        volumes: vec![volume],
+        now_unix_ms: 9,
+    });
+    let (_, revision) = run(Operation::SaveScrub(model::SaveScrub {
+        volume,
+        client: CLIENT,
+        epoch,
+        number: 1,
+        checkpoint: ScrubCheckpoint {
+            sequence: 1,
+            ..ScrubCheckpoint::default()
+        },
+    }));
+    let (epoch, _) = run(Operation::SplitVolume {
+        volume,
+        revision,
+        size_bytes: 128 << 20,
+        groups: 4,
+    });
+    run(Operation::MoveGroups(model::MoveGroups {
+        volume,
+        epoch,
+        groups: vec![GroupIndex(1), GroupIndex(3)],
+        from,
+        to,
+    }));
+    run(Operation::CancelMove { volume, to });
+    ([&[2][..], &join(&commands)].concat(), state)
+}
+
 fn body<T: serde::Serialize>(value: &T) -> Vec<u8> {
     codec::encode(value).expect("a value").split_off(5)
 }
@@ -378,6 +426,7 @@ pub fn raft_log() -> Vec<Vec<u8>> {
         .map(|(n, operation)| body(&command(n, operation)))
         .collect();
     let mut seeds = vec![
+        level_4().0,
         [&[2][..], &join(&commands)].concat(),
         [&[2][..], &join(commands.iter().take(10))].concat(),
         [&[1][..], &body(&Vote::new(3, 1))].concat(),
@@ -497,5 +546,14 @@ pub fn metadata_snapshot() -> Vec<Vec<u8>> {
     ]
     .concat();
     seeds.push([&[1][..], &file].concat());
+    image.clear();
+    level_4().1.write_image(&mut image).expect("an image");
+    seeds.push([&[2 | 3 << 2][..], &join(records(&image))].concat());
     seeds
+}
+
+#[test]
+fn the_commands_of_level_4_are_accepted_and_pass_the_target() {
+    let fuzz = crate::targets::named("raft_log").expect("the target");
+    fuzz(&level_4().0);
 }
