@@ -9,6 +9,7 @@ pub(crate) mod migrate;
 pub(crate) mod modify;
 pub(crate) mod provision;
 pub(crate) mod publications;
+mod replan;
 pub(crate) mod replicas;
 pub(crate) mod scrubs;
 pub(crate) mod sharing;

@@ -4,11 +4,12 @@
 //! held. This reserves a snapshot number (docs/internals/snapshots.md, S2) and never commits it.
 
 use ashlar_platform::clock;
-use ashlar_proto::ids::SnapshotId;
+use ashlar_proto::ids::{Epoch, SnapshotId};
 use ashlar_proto::placement::Placement;
 use ashlar_proto::rpc::metadata as pb;
 use tonic::Status;
 
+use super::replan::{Plan, commit_planned};
 use super::{find_volume, propose_volume, remembered_volume};
 use crate::clock::unix_ms;
 use crate::consensus::fault::Fault;
@@ -20,6 +21,14 @@ use crate::model::{
 use crate::planner::placement::replica_count;
 use crate::rpc::convert::{self, volume_id};
 use crate::workflows::snapshot::{await_held, cancel_snapshots};
+
+/// A planned modification.
+#[derive(Clone, PartialEq)]
+struct Modification {
+    modify: ModifyVolume,
+    /// The volume's epoch, if its primary must hold writes. A new epoch invalidates the hold.
+    hold_at: Option<Epoch>,
+}
 
 /// Combines all changes into one command.
 fn operation(modify: ModifyVolume, placement: Option<Placement>) -> Operation {
@@ -43,34 +52,41 @@ pub(crate) async fn modify_volume(
     }
     let placement = convert::placement(request.placement)?;
     cx.consensus.linearize().await?;
-    if let Some(volume) = remembered_volume(cx, &key) {
-        return Ok(volume);
-    }
-    let volume = find_volume(cx, id)?;
-    let groups = match replicas {
-        Some(replicas) => {
-            cx.with_view(|state, view| replica_count::plan(state, view, &volume, replicas))?
+    let plan = || -> Result<Plan<Modification>, Fault> {
+        if let Some(volume) = remembered_volume(cx, &key) {
+            return Ok(Plan::Done(Box::new(volume)));
         }
-        None => None,
+        let volume = find_volume(cx, id)?;
+        let groups = match replicas {
+            Some(replicas) => {
+                cx.with_view(|state, view| replica_count::plan(state, view, &volume, replicas))?
+            }
+            None => None,
+        };
+        let modify = ModifyVolume {
+            volume: id,
+            limits: LimitsChange {
+                read_iops: request.read_iops,
+                write_iops: request.write_iops,
+                read_bytes_per_second: request.read_bytes_per_second,
+                write_bytes_per_second: request.write_bytes_per_second,
+                burst_seconds: request.burst_seconds,
+            },
+            groups,
+            min_replicas,
+            held: None,
+        };
+        let must_hold = volume.holder.is_some() && modify.drops_good_copies(&volume);
+        let hold_at = must_hold.then_some(volume.epoch);
+        Ok(Plan::Commit(Modification { modify, hold_at }))
     };
-    let modify = ModifyVolume {
-        volume: id,
-        limits: LimitsChange {
-            read_iops: request.read_iops,
-            write_iops: request.write_iops,
-            read_bytes_per_second: request.read_bytes_per_second,
-            write_bytes_per_second: request.write_bytes_per_second,
-            burst_seconds: request.burst_seconds,
-        },
-        groups,
-        min_replicas,
-        held: None,
+    let commit = |planned: Modification| async move {
+        match planned.hold_at {
+            Some(_) => modify_held(cx, key, planned.modify, placement).await,
+            None => propose_volume(cx, key, operation(planned.modify, placement)).await,
+        }
     };
-    let modified = if volume.holder.is_some() && modify.drops_good_copies(&volume) {
-        modify_held(cx, key, modify, placement).await
-    } else {
-        propose_volume(cx, key, operation(modify, placement)).await
-    };
+    let modified = commit_planned(plan, commit).await;
     // There may be something to rebuild.
     cx.leader.hints.rebuild.notify_one();
     modified

@@ -1,19 +1,18 @@
 //! Volume RPCs: create, get, list, resize and delete.
 
-use std::sync::Arc;
-
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::limits::Limits;
 use ashlar_proto::rpc::metadata as pb;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::clones::{self, create_clone};
-use super::{enforces_new_name, propose_volume, remembered_volume, volume_message};
+use super::replan::{Plan, commit_planned, is_refusal};
+use super::{enforces_new_name, propose_volume, remembered_volume};
 use crate::clock::unix_ms;
 use crate::consensus::fault::{Fault, unexpected};
 use crate::context::Context;
 use crate::model::{
-    self, Answer, Command, CreateVolume, Operation, Pool, RequestKey, State, Volume, validate, view,
+    self, Answer, Command, CreateVolume, Operation, Pool, RequestKey, State, validate, view,
 };
 use crate::planner::placement::{self, Wish, growth};
 use crate::rpc::convert::{self, round_up, volume_id};
@@ -21,16 +20,6 @@ use crate::workflows::maintenance::vacate;
 
 /// Maximum page size.
 const PAGE_MAX: u32 = 1000;
-
-/// A split is planned again if the volume changes before it commits.
-const RESIZE_ATTEMPTS_MAX: u32 = 8;
-
-/// The next step of a create request.
-enum Plan {
-    /// The volume already exists.
-    Existing(Arc<Volume>),
-    Make(CreateVolume),
-}
 
 pub(crate) async fn create_volume(
     cx: &Context,
@@ -55,19 +44,20 @@ pub(crate) async fn create_volume(
         (false, true) => Operation::CreateVolume(create),
         (false, false) => Operation::CreateLimited(create, limits),
     };
+    // Fixed for the request, so that plans differ only if the state does.
+    let (id, now) = (VolumeId::generate(), unix_ms());
+    let plan = || plan_volume(cx, &key, &request, limits, id, now);
+    let commit = |create: CreateVolume| propose_volume(cx, key, operation(create));
     // Apply validates the command, so a successful creation needs no read barrier. Any other
     // outcome does, including a refusal, which may result from a stale plan.
-    if let Ok(Plan::Make(create)) = plan_volume(cx, &key, &request, limits) {
-        match propose_volume(cx, key, operation(create)).await {
-            Err(Fault::Status(status)) if status.code() != Code::Unavailable => {}
+    if let Ok(Plan::Commit(create)) = plan() {
+        match commit(create).await {
+            Err(fault) if is_refusal(&fault) => {}
             made => return made,
         }
     }
     cx.consensus.linearize().await?;
-    match plan_volume(cx, &key, &request, limits)? {
-        Plan::Make(create) => propose_volume(cx, key, operation(create)).await,
-        Plan::Existing(volume) => Ok(volume_message(cx, &volume)),
-    }
+    commit_planned(plan, commit).await
 }
 
 /// Plans a creation from the local state.
@@ -76,19 +66,21 @@ fn plan_volume(
     key: &RequestKey,
     request: &pb::CreateVolumeRequest,
     limits: Limits,
-) -> Result<Plan, Fault> {
+    id: VolumeId,
+    created_unix_ms: u64,
+) -> Result<Plan<CreateVolume>, Fault> {
     // Skip placement for a retry or an existing volume: the pool may be full by now.
     cx.with_view(|state, view| {
         if let Some(Answer::Volume(volume)) = state.remembered(key).map(|r| &r.answer) {
-            return Ok(Plan::Existing(volume.clone()));
+            return Ok(Plan::Done(Box::new(view::volume(state, volume))));
         }
-        let mut create = new_volume(state, request)?;
+        let mut create = new_volume(state, request, id, created_unix_ms)?;
         if request.must_be_new {
             state.check_name_is_free(&create.name)?;
         }
         if let Some(existing) = state.existing_volume(&create, limits) {
             return match existing? {
-                Answer::Volume(volume) => Ok(Plan::Existing(volume)),
+                Answer::Volume(volume) => Ok(Plan::Done(Box::new(view::volume(state, &volume)))),
                 other => Err(unexpected(&other)),
             };
         }
@@ -116,7 +108,7 @@ fn plan_volume(
             require_preferred: request.require_preferred_node,
         };
         create.groups = placement::place(state, view, &wish)?;
-        Ok(Plan::Make(create))
+        Ok(Plan::Commit(create))
     })
 }
 
@@ -189,26 +181,18 @@ pub(crate) async fn resize_volume(
     let size_bytes = round_up(request.size_bytes);
     let key = convert::request_key(&request.request_id)?;
     cx.consensus.linearize().await?;
-    // A retry of a split would be planned as a plain resize, which is another kind of command.
-    if let Some(resized) = remembered_volume(cx, &key)
-        && (&resized.volume_id, resized.size_bytes) == (&request.volume_id, size_bytes)
-    {
-        return Ok(resized);
-    }
-    let mut attempts = 1;
-    loop {
-        match propose_volume(cx, key, plan_resize(cx, volume, size_bytes)?).await {
-            Err(Fault::Status(status))
-                if status.code() == Code::Aborted && attempts < RESIZE_ATTEMPTS_MAX =>
-            {
-                attempts += 1
-            }
-            resized => {
-                cx.leader.hints.relocate.notify_one();
-                return resized;
-            }
+    let plan = || {
+        // A retry of a split would be planned as a plain resize, which is another kind of command.
+        if let Some(resized) = remembered_volume(cx, &key)
+            && (&resized.volume_id, resized.size_bytes) == (&request.volume_id, size_bytes)
+        {
+            return Ok(Plan::Done(Box::new(resized)));
         }
-    }
+        plan_resize(cx, volume, size_bytes).map(Plan::Commit)
+    };
+    let resized = commit_planned(plan, |operation| propose_volume(cx, key, operation)).await;
+    cx.leader.hints.relocate.notify_one();
+    resized
 }
 
 fn plan_resize(cx: &Context, id: VolumeId, size_bytes: u64) -> Result<Operation, Fault> {
@@ -252,7 +236,12 @@ fn pool_of<'a>(state: &'a State, name: &str) -> Result<&'a Pool, Fault> {
 }
 
 /// A creation with its defaults, without a placement.
-fn new_volume(state: &State, request: &pb::CreateVolumeRequest) -> Result<CreateVolume, Fault> {
+fn new_volume(
+    state: &State,
+    request: &pb::CreateVolumeRequest,
+    id: VolumeId,
+    created_unix_ms: u64,
+) -> Result<CreateVolume, Fault> {
     let pool = pool_of(state, &request.pool)?;
     let replicas = match request.replicas {
         0 => pool.spec.replicas,
@@ -267,7 +256,7 @@ fn new_volume(state: &State, request: &pb::CreateVolumeRequest) -> Result<Create
     validate::size("size_bytes", size_bytes)?;
     validate::replica_counts(replicas, min_replicas)?;
     Ok(CreateVolume {
-        volume: VolumeId::generate(),
+        volume: id,
         name: request.name.clone(),
         size_bytes,
         pool: pool.id,
@@ -275,6 +264,6 @@ fn new_volume(state: &State, request: &pb::CreateVolumeRequest) -> Result<Create
         min_replicas,
         groups: Vec::new(),
         labels: convert::labels(request.labels.clone()),
-        created_unix_ms: unix_ms(),
+        created_unix_ms,
     })
 }

@@ -1,14 +1,15 @@
 //! Replica RPCs: change states, rebuild and move.
 
-use ashlar_proto::ids::{ClientId, DiskId, Epoch, GroupIndex, Incarnation, ReplicaState};
+use ashlar_proto::ids::{ClientId, DiskId, Epoch, GroupIndex, Incarnation, ReplicaState, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
 use tonic::Status;
 
+use super::replan::{Plan, commit_planned};
 use super::{check_still_held, find_volume, propose_volume, remembered_volume, volume_message};
 use crate::consensus::fault::{Fault, unexpected};
 use crate::context::Context;
 use crate::leader::ticket_issuer::verified_client_key;
-use crate::model::{Answer, ChangeReplicas, Command, Operation, ReplicaChange, view};
+use crate::model::{Answer, ChangeReplicas, Command, Operation, ReplicaChange, RequestKey, view};
 use crate::planner::placement::replacement;
 use crate::planner::relocation;
 use crate::rpc::convert::{self, volume_id};
@@ -68,14 +69,37 @@ pub(crate) async fn rebuild_replica(
     let disk = convert::id("disk_id", &request.disk_id, DiskId::from_slice)?;
     let key = convert::request_key(&request.request_id)?;
     cx.consensus.linearize().await?;
+    commit_planned(
+        || plan_rebuild(cx, &key, id, disk),
+        |operation| begin_rebuild(cx, key, operation),
+    )
+    .await
+}
+
+fn plan_rebuild(
+    cx: &Context,
+    key: &RequestKey,
+    id: VolumeId,
+    disk: DiskId,
+) -> Result<Plan<Operation>, Fault> {
     let volume = find_volume(cx, id)?;
+    let done = || Plan::Done(Box::new(volume_message(cx, &volume)));
+    // A retry may arrive after the rebuild has completed.
+    let answer = cx
+        .consensus
+        .state()
+        .remembered(key)
+        .map(|r| r.answer.clone());
+    if matches!(answer, Some(Answer::Changed { volume, .. }) if volume.id == id) {
+        return Ok(done());
+    }
     let mut replicas = Vec::new();
     for (group, replica) in volume.all_replicas().filter(|(_, r)| r.disk == disk) {
         match replica.state {
             ReplicaState::Stale => {
                 replicas.push((GroupIndex(u32::try_from(group).unwrap_or(u32::MAX)), disk))
             }
-            ReplicaState::Rebuilding => return Ok(volume_message(cx, &volume)),
+            ReplicaState::Rebuilding => return Ok(done()),
             ReplicaState::InSync => {}
         }
     }
@@ -86,19 +110,19 @@ pub(crate) async fn rebuild_replica(
         ))
         .into());
     }
-    let operation = Operation::BeginRebuild {
+    Ok(Plan::Commit(Operation::BeginRebuild {
         volume: id,
         epoch: volume.epoch,
         replicas,
-    };
-    match cx
-        .consensus
-        .propose(Command {
-            request: key,
-            operation,
-        })
-        .await?
-    {
+    }))
+}
+
+async fn begin_rebuild(
+    cx: &Context,
+    request: RequestKey,
+    operation: Operation,
+) -> Result<pb::Volume, Fault> {
+    match cx.consensus.propose(Command { request, operation }).await? {
         Answer::Changed {
             applied: true,
             volume,
@@ -120,26 +144,24 @@ pub(crate) async fn move_replica(
     let from = convert::id("from_disk_id", &request.from_disk_id, DiskId::from_slice)?;
     let key = convert::request_key(&request.request_id)?;
     cx.consensus.linearize().await?;
-    let volume = find_volume(cx, id)?;
-    if let Some(volume) = remembered_volume(cx, &key) {
-        return Ok(volume);
-    }
-    cx.with_view(|state, view| relocation::check_may_move(state, view, &volume, from))?;
-    let to = if request.to_disk_id.is_empty() {
-        cx.with_view(|state, view| replacement::place_move(state, view, &volume, from))?
-    } else {
-        convert::id("to_disk_id", &request.to_disk_id, DiskId::from_slice)?
-    };
-    propose_volume(
-        cx,
-        key,
-        Operation::MoveReplica {
+    let plan = || -> Result<Plan<Operation>, Fault> {
+        let volume = find_volume(cx, id)?;
+        if let Some(volume) = remembered_volume(cx, &key) {
+            return Ok(Plan::Done(Box::new(volume)));
+        }
+        cx.with_view(|state, view| relocation::check_may_move(state, view, &volume, from))?;
+        let to = if request.to_disk_id.is_empty() {
+            cx.with_view(|state, view| replacement::place_move(state, view, &volume, from))?
+        } else {
+            convert::id("to_disk_id", &request.to_disk_id, DiskId::from_slice)?
+        };
+        Ok(Plan::Commit(Operation::MoveReplica {
             volume: id,
             from,
             to,
-        },
-    )
-    .await
+        }))
+    };
+    commit_planned(plan, |operation| propose_volume(cx, key, operation)).await
 }
 
 fn change(change: &pb::ReplicaChange) -> Result<ReplicaChange, Status> {

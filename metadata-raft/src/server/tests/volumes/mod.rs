@@ -7,6 +7,7 @@ pub(super) mod idle;
 pub(super) mod modify;
 pub(super) mod offline_rebuild;
 pub(super) mod publications;
+pub(super) mod rebuild;
 pub(super) mod schedules;
 pub(super) mod snapshots;
 pub(super) mod watches;
