@@ -23,14 +23,12 @@ fn replicas_are_listed_and_rebuilt_but_not_moved_without_a_target() {
     c.run("replica rebuild v /disk-1").exits(4);
 
     c.report(3, |_| {});
-    let (sender, accepted) = mpsc::channel();
-    c.proxy.edit("RebuildReplica", move |_: &mut pb::Volume| {
-        sender.send(()).unwrap()
-    });
+    // The leader may start the rebuild first. It must not complete while the CLI can still retry.
+    let is_polling = c.proxy.observe_sequence("RebuildReplica", "GetVolume");
     std::thread::scope(|scope| {
         let cli = scope.spawn(|| c.ok("replica rebuild v /disk-3 --wait --wait-timeout 60"));
-        wait_until("the rebuild starts", || {
-            accepted.try_recv().is_ok() || cli.is_finished()
+        wait_until("the CLI awaits the rebuild", || {
+            is_polling() || cli.is_finished()
         });
         c.set_replicas("v", &[0], &[3], InSync);
         cli.join().unwrap().prints("all 3 replicas are in sync");

@@ -56,9 +56,12 @@ fn a_wait_ignores_earlier_results_and_deleted_volumes() {
     c.initialize("a");
     c.initialize("deleted");
     scrub(&c, "b", 1).exits(1);
+    let is_polling = c.proxy.observe_sequence("StartScrubs", "ListScrubs");
     std::thread::scope(|scope| {
         let cli = scope.spawn(|| c.run("-o json scrub start --all --wait --wait-timeout 60"));
-        wait_until("the scrubs start", || c.volume("deleted").scrub_number != 0);
+        wait_until("the CLI awaits the scrubs", || {
+            is_polling() || cli.is_finished()
+        });
         c.ok("volume delete deleted --yes");
         c.ok("scrub stop --all");
         let scrubs = cli.join().unwrap().exits(4).json();

@@ -43,6 +43,7 @@ pub struct Cluster {
     closed: Port,
     runtime: Runtime,
     directory: TempDir,
+    member_data: TempDir,
 }
 
 impl Cluster {
@@ -54,7 +55,11 @@ impl Cluster {
             .build()
             .unwrap();
         let directory = tempfile::tempdir().unwrap();
-        let member = runtime.block_on(start_member(1, directory.path(), Vec::new()));
+        // On a busy disk, a sync of the Raft log can outlast the snapshot, election and RPC timeouts.
+        let member_data = tempfile::tempdir_in("/dev/shm")
+            .or_else(|_| tempfile::tempdir())
+            .unwrap();
+        let member = runtime.block_on(start_member(1, member_data.path(), Vec::new()));
         let endpoint = Endpoint::new(format!("http://{}", member.address)).unwrap();
         let channel = runtime.block_on(endpoint.connect()).unwrap();
         let cluster = Self {
@@ -65,6 +70,7 @@ impl Cluster {
             closed: Port::reserve(),
             runtime,
             directory,
+            member_data,
         };
         wait_until("the cluster is initialized", || {
             let info = cluster.info();
@@ -151,7 +157,7 @@ impl Cluster {
         let join = vec![self.proxy.address.to_string()];
         let member = self
             .runtime
-            .block_on(start_member(id, self.directory(), join));
+            .block_on(start_member(id, self.member_data.path(), join));
         let address = member.address.to_string();
         self.members.push(member);
         wait_until("the member has joined", || joined.load(Ordering::Relaxed));

@@ -38,6 +38,8 @@ pub struct Proxy {
     pub address: SocketAddr,
     upstream: Channel,
     faults: Arc<Mutex<HashMap<&'static str, Fault>>>,
+    /// The method of each call, in order of arrival.
+    calls: Arc<Mutex<Vec<String>>>,
 }
 
 impl Proxy {
@@ -50,6 +52,7 @@ impl Proxy {
             address: incoming.local_addr().unwrap(),
             upstream,
             faults: Arc::default(),
+            calls: Arc::default(),
         };
         let shared = proxy.clone();
         let service = service_fn(move |request: http::Request<tonic::body::Body>| {
@@ -79,6 +82,17 @@ impl Proxy {
             Ok(stream::iter([Ok(encode(&response))]).boxed())
         });
         self.faults.lock().unwrap().insert(method, fault);
+    }
+
+    /// Returns a condition: from now on, `first` was called and later `second`. The CLI has then
+    /// received the response to `first`, and will not retry it.
+    pub fn observe_sequence(&self, first: &str, second: &str) -> impl Fn() -> bool {
+        let start = self.calls.lock().unwrap().len();
+        move || {
+            let calls = self.calls.lock().unwrap();
+            let mut later = calls.iter().skip(start);
+            later.any(|method| method == first) && later.any(|method| method == second)
+        }
     }
 
     /// Fails every call of a method.
@@ -127,6 +141,7 @@ impl Proxy {
         {
             return Err(Status::internal("mutation without a request ID"));
         }
+        self.calls.lock().unwrap().push(method.to_owned());
         let fault = self.faults.lock().unwrap().get(method).cloned();
         let Some(fault) = fault else {
             return self.forward(&path, request).await.map(Response::new);
