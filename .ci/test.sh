@@ -27,7 +27,7 @@ chmod 1777 "$TMPDIR"
 
 finish() {
     local status=$?
-    # A test that timed out could not stop its cluster, whose processes are detached.
+    # The watchdog of a killed test may not have stopped its cluster yet, and needs these files to do so.
     for cluster in "$TMPDIR"/ashlar-e2e-*/dev; do
         [ ! -d "$cluster" ] || "$target/debug/ashlar" --dir "$cluster" dev down --purge || true
     done

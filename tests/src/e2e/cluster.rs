@@ -9,6 +9,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use super::tools::{binary, wait_until};
+use super::watchdog::Watchdog;
 
 /// What a cluster is made of.
 #[derive(Clone, Debug)]
@@ -114,6 +115,7 @@ pub struct Cluster {
     spec: ClusterSpec,
     /// Not in a network namespace of its own.
     _ports: Option<Ports>,
+    _watchdog: Watchdog,
 }
 
 impl Cluster {
@@ -128,10 +130,13 @@ impl Cluster {
             .expect("temp dir");
         let ports = (spec.namespace.is_none()).then(|| Ports::take(spec.address));
         let first_port = ports.as_ref().map(|ports| ports.first.clone());
+        let state = dir.path().join("dev").display().to_string();
+        let down = ["--dir", &state, "dev", "down", "--purge"];
         let cluster = Self {
             dir,
             spec,
             _ports: ports,
+            _watchdog: Watchdog::arm(binary("ashlar"), &down),
         };
         let replace_after = cluster.spec.replace_after.map(|s| s.to_string());
         let local_after = cluster.spec.local_after.map(|s| s.to_string());

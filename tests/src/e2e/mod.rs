@@ -18,6 +18,7 @@ mod s3_proxy;
 mod tls;
 mod tools;
 pub mod uml;
+mod watchdog;
 
 pub use attach::AttachNode;
 pub use cluster::{Cluster, ClusterSpec};

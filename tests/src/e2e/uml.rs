@@ -2,7 +2,7 @@
 //! Debian's Linux 6.12 under QEMU.
 //!
 //! Invariants: a node is one process tree in a pid namespace of its own, so that SIGKILL is a power cut;
-//! everything goes when [`Network`] is dropped.
+//! everything goes when [`Network`] is dropped, or the test process dies.
 
 use std::fs::File;
 use std::net::TcpListener;
@@ -14,6 +14,7 @@ use std::time::Duration;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::tools::{have, run_ok, wait_until};
+use super::watchdog::Watchdog;
 
 /// The kernel.
 pub const KERNEL: &str = "/usr/bin/linux.uml";
@@ -69,6 +70,7 @@ fn debian_kernel() -> PathBuf {
 /// A network namespace with a bridge and a tap for each node.
 pub struct Network {
     name: String,
+    _watchdog: Watchdog,
 }
 
 impl Network {
@@ -77,8 +79,10 @@ impl Network {
     /// # Panics
     /// If the machine refuses (no root, no tap).
     pub fn new(nodes: u32) -> Self {
+        let name = format!("ashlar-{}", std::process::id());
         let network = Self {
-            name: format!("ashlar-{}", std::process::id()),
+            _watchdog: Watchdog::arm("ip", &["netns", "del", &name]),
+            name,
         };
         run_ok("ip", &["netns", "add", &network.name]);
         let mut script = format!(
@@ -219,6 +223,7 @@ pub struct Node {
     child: Child,
     share: PathBuf,
     commands: u32,
+    _watchdog: Watchdog,
 }
 
 impl Node {
@@ -271,6 +276,7 @@ impl Node {
             .spawn()
             .expect("setsid starts");
         let mut node = Self {
+            _watchdog: Watchdog::arm("kill", &["-KILL", &child.id().to_string()]),
             child,
             share: share.to_owned(),
             commands: 0,
