@@ -140,9 +140,9 @@ impl NodeService {
     pub(super) async fn ensure_staged(&self, staging: &Staging) -> Result<Device> {
         if staging.capability.is_block() {
             if staging.context.encryption.is_none() {
-                return self.attach(staging, false).await;
+                return Box::pin(self.attach(staging, false)).await;
             }
-            let device = self.attach(staging, true).await?;
+            let device = Box::pin(self.attach(staging, true)).await?;
             let mut volume = self.metadata.require(&staging.id.to_string()).await?;
             return Box::pin(self.decrypt(staging, &mut volume, device)).await;
         }
@@ -158,7 +158,7 @@ impl NodeService {
             mounter::make_directory(&path)
         })
         .await?;
-        let device = step("attach", self.attach(staging, true)).await?;
+        let device = step("attach", Box::pin(self.attach(staging, true))).await?;
         let mut volume = self.metadata.require(&staging.id.to_string()).await?;
         let device = match staging.context.encryption {
             Some(_) => Box::pin(self.decrypt(staging, &mut volume, device)).await?,

@@ -177,7 +177,7 @@ impl Drop for Reactor {
                 .iter_mut()
                 .any(|(_, operation)| operation.needs_open_disk())
             {
-                std::mem::forget(std::mem::take(&mut self.disks));
+                Box::leak(Box::new(std::mem::take(&mut self.disks)));
             }
             Box::leak(Box::new((
                 std::mem::take(&mut self.connections),
