@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - Offsets and lengths are multiples of the logical sector size (512 or 4096). Buffers not
-//!   aligned to 4096 are copied first.
+//!   aligned to 4096 are copied first. So are those of large writes, which are faster from
+//!   contiguous memory.
 //! - A completed Write survives a process crash (see [`Persistence`]). It survives power loss only
 //!   once a Sync *submitted* after that completion has completed.
 //! - A write of one logical sector is atomic at power loss and does not affect its neighbours.

@@ -34,6 +34,9 @@ use crate::disk::{DiskCommand, DiskCompletion, DiskFile, IoToken, Persistence};
 
 /// Buffers of one write that are handed over as they are; more are copied together.
 const VECTORS_MAX: usize = 64;
+/// A write of this size is copied into one huge page. Received data lies in scattered 4 KiB pages,
+/// each of which takes one of the few segments that a device accepts per request.
+const GATHERED_MIN: usize = 128 << 10;
 /// A buffered write that takes longer has waited for a lock or for the device.
 const BLOCKED_MIN: Duration = Duration::from_millis(1);
 /// Later ones then leave the thread for this multiple of the wait, which bounds its blocked time.
@@ -412,7 +415,7 @@ impl Operation {
     }
 }
 
-/// The buffers of a write, copied into one aligned buffer if the device could not take them as they are.
+/// The buffers of a write, copied into one aligned buffer if they are unaligned, many or large.
 fn aligned(
     file: &DiskFile,
     data: SmallVec<[Bytes; 4]>,
@@ -426,7 +429,7 @@ fn aligned(
     let fits = |bytes: &Bytes| {
         (bytes.as_ptr() as usize).is_multiple_of(memory) && bytes.len().is_multiple_of(sector)
     };
-    if data.len() <= VECTORS_MAX && data.iter().all(fits) {
+    if length < GATHERED_MIN && data.len() <= VECTORS_MAX && data.iter().all(fits) {
         return data;
     }
     let mut copy = pool.with_capacity(length);
