@@ -25,8 +25,14 @@ TMPDIR=$(mktemp -d -t ash.XXX)
 export TMPDIR
 chmod 1777 "$TMPDIR"
 
+# With autogroup scheduling, each detached daemon gets as much CPU as all test processes together,
+# which starves them. Only root can raise their share.
+set_group_nice() { { echo "$1" >/proc/self/autogroup; } 2>/dev/null || true; }
+group_nice=$(awk '{ print $NF }' /proc/self/autogroup 2>/dev/null || true)
+
 finish() {
     local status=$?
+    set_group_nice "$group_nice"
     # The watchdog of a killed test may not have stopped its cluster yet, and needs these files to do so.
     for cluster in "$TMPDIR"/ashlar-e2e-*/dev; do
         [ ! -d "$cluster" ] || "$target/debug/ashlar" --dir "$cluster" dev down --purge || true
@@ -100,6 +106,7 @@ fi
 step build build
 [ $failed = 0 ] || exit
 check_free_space
+set_group_nice $((group_nice - 7))
 
 if [ $# -gt 0 ]; then
     step tests nextest --profile $profile --ignore-default-filter "$@"

@@ -52,12 +52,13 @@ fn echo_secured(reactor: &mut Reactor) -> Option<std::io::Error> {
 #[test]
 fn a_stream_comes_back_whole_also_to_a_peer_that_is_slow_to_read() {
     const LENGTH: usize = 20 << 20;
+    // Before the handshake timeout starts.
+    let sent = stream(7, LENGTH);
     let mut server = reactor();
     let (_, address) = server.listen_tcp(LOCAL).unwrap();
     let client = thread::spawn(move || {
         let mut reactor = reactor();
         let conn = connect(&mut reactor, address);
-        let sent = stream(7, LENGTH);
         let (mut state, mut at) = (7, 0);
         while at < LENGTH {
             let count = size(&mut state, 300_000).min(LENGTH - at);
@@ -88,13 +89,14 @@ fn a_stream_comes_back_whole_also_to_a_peer_that_is_slow_to_read() {
 #[test]
 fn a_large_frame_arrives_in_one_piece_and_aligned() {
     const LENGTH: usize = 100 + (1 << 20);
+    let sent = stream(3, LENGTH);
     let mut server = reactor();
     let (_, address) = server.listen_tcp(LOCAL).unwrap();
     let client = thread::spawn(move || {
         let mut reactor = reactor();
         let conn = connect(&mut reactor, address);
         for _ in 0..5 {
-            reactor.send(conn, stream(3, LENGTH));
+            reactor.send(conn, sent.clone());
         }
         until(&mut reactor, |_, event| {
             matches!(event, Event::Closed { .. }).then_some(())
