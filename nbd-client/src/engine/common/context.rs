@@ -115,6 +115,13 @@ impl Context {
         self.view().group_of(chunk).0 as usize
     }
 
+    /// Extends per-group state to the view's group count. Each new group gets a copy from the group
+    /// that it was split from (G2).
+    pub fn split_group_state<T: Clone>(&self, state: &[T]) -> Vec<T> {
+        let groups = self.view().groups.len();
+        state.iter().cycle().take(groups).cloned().collect()
+    }
+
     /// The newest layer that reads see.
     pub fn read_layer(&self) -> SnapshotNumber {
         match self.config.snapshot {

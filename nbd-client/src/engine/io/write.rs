@@ -204,13 +204,7 @@ impl WriteTracker {
 
     /// Assigns the writes to their chunks' new groups (G2).
     pub fn split_groups(&mut self, cx: &Context) {
-        self.trim_backoff = self
-            .trim_backoff
-            .iter()
-            .cycle()
-            .take(cx.view().groups.len())
-            .cloned()
-            .collect();
+        self.trim_backoff = cx.split_group_state(&self.trim_backoff);
         for (_, slot) in self.slots.iter_mut() {
             slot.write.group = cx.group_of(slot.write.range.chunk);
         }

@@ -181,13 +181,7 @@ impl ReplicaSet {
 
     /// Copies each group's state to the groups that the view splits from it (G2).
     pub fn split_groups(&mut self, cx: &Context) {
-        self.groups = self
-            .groups
-            .iter()
-            .cycle()
-            .take(cx.view().groups.len())
-            .cloned()
-            .collect();
+        self.groups = cx.split_group_state(&self.groups);
     }
 
     /// Registers the disks of a newly adopted view. [`Self::adopt_group`] follows for each group.
