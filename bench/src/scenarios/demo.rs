@@ -20,6 +20,7 @@ use serde::Serialize;
 use crate::harness::cluster::{Cluster, Server};
 use crate::harness::fio::{self, Finished, Running, Target};
 use crate::harness::series::{self, Phase, Sample, now_ms};
+use crate::scenarios::{STALL_DEATH_SECONDS_MAX, STALL_SILENCE_SECONDS_MAX};
 
 const MIB: u64 = 1 << 20;
 /// The volume.
@@ -37,9 +38,6 @@ const LEADER_AFTER: Duration = Duration::from_secs(3);
 const FREEZE: Duration = Duration::from_secs(4);
 /// Longest time for a resync.
 const RESYNC_LIMIT: Duration = Duration::from_secs(40);
-/// Longest stalls, as README.md has them: when a process dies, and when a node falls silent.
-const STALL_DEATH_SECONDS_MAX: f64 = 0.5;
-const STALL_SILENCE_SECONDS_MAX: f64 = 3.0;
 /// A resync that moves more than this share of the volume is no delta.
 const DELTA_SHARE_MAX: f64 = 0.5;
 /// All of it, without the build.

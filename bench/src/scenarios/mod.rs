@@ -11,3 +11,7 @@ pub mod rebuild;
 pub mod scale;
 pub mod snapshots;
 pub mod speed;
+
+/// The longest I/O stalls: when a process dies, and when a node becomes unreachable.
+const STALL_DEATH_SECONDS_MAX: f64 = 0.5;
+const STALL_SILENCE_SECONDS_MAX: f64 = 3.0;

@@ -14,6 +14,7 @@ use crate::host::disk_idle;
 use crate::report::{Row, limit_row};
 use crate::scenarios::compare::ashlar::{Ashlar, VOLUME};
 use crate::scenarios::compare::plan::Plan;
+use crate::scenarios::{STALL_DEATH_SECONDS_MAX, STALL_SILENCE_SECONDS_MAX};
 
 const MIB: f64 = 1_048_576.0;
 /// With the smallest write buffer. Larger machines retain more unflushed writes.
@@ -23,8 +24,6 @@ const IDLE_VOLUMES: usize = 50;
 const IDLE_VOLUME_SIZE: &str = "64MiB";
 /// Idle share of one core, in percent.
 const IDLE_PERCENT_MAX: f64 = 2.0;
-const STALL_DEATH_SECONDS_MAX: f64 = 0.5;
-const STALL_SILENCE_SECONDS_MAX: f64 = 3.0;
 const RESYNC_LIMIT: Duration = Duration::from_secs(60);
 
 /// Measures memory first, because a failover restarts a daemon.
