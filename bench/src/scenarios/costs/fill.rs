@@ -88,7 +88,7 @@ pub(super) fn fill(disk: &Path, gib: u64) -> Result<()> {
     sync_and_evict(&file)
 }
 
-fn sync_and_evict(file: &File) -> Result<()> {
+pub(super) fn sync_and_evict(file: &File) -> Result<()> {
     file.sync_all()?;
     Ok(rustix::fs::fadvise(
         file,

@@ -3,9 +3,9 @@
 //! Bytes and memory are the kernel's counts for a storage daemon, so they hold on a busy machine.
 
 mod fill;
+mod offline;
 mod rig;
 mod trims;
-mod uncached;
 
 use std::path::Path;
 use std::time::Duration;
@@ -41,6 +41,8 @@ pub struct CostsArgs {
 enum Part {
     /// The volumes of --gib
     Filled,
+    /// Only the restarts of those volumes
+    Restarts,
     /// The volumes of --trim-gib
     Trims,
 }
@@ -48,11 +50,13 @@ enum Part {
 impl CostsArgs {
     fn sizes(&self, part: Part) -> &[u64] {
         let all = match part {
-            Part::Filled => &self.gib,
+            Part::Filled | Part::Restarts => &self.gib,
             Part::Trims => &self.trim_gib,
         };
         match self.only {
             Some(only) if only != part => &[],
+            // `Filled` includes them.
+            None if part == Part::Restarts => &[],
             _ if self.options.quick => &all[..1],
             _ => all,
         }
@@ -71,6 +75,12 @@ pub fn run(args: &CostsArgs) -> Result<bool> {
         run.resync()?;
         run.memory()?;
         run.uncached_reads()?;
+        run.rig.cluster.discard_data();
+        rows.append(&mut run.rows);
+    }
+    for &gib in args.sizes(Part::Restarts) {
+        let mut run = Run::prepare(&work, gib)?;
+        run.restarts()?;
         run.rig.cluster.discard_data();
         rows.append(&mut run.rows);
     }
@@ -93,6 +103,8 @@ struct Run {
     gib: u64,
     /// After a clean restart of the same disk with one block: the cost that does not follow the data.
     empty: Counters,
+    /// The bytes that the store's open reads in that restart.
+    empty_open: f64,
     rows: Vec<Row>,
 }
 
@@ -107,6 +119,7 @@ impl Run {
         rig.fio(&format!("--rw=write --offset={gib}G --size=4k"))?;
         rig.stop_all()?;
         fill::allocate_wal(&rig.disks()[0])?;
+        let empty_open = offline::read_by_open(&rig.disks()[0])?;
         let empty = rig.start_all()?;
         ensure!(
             empty.read > 0.0,
@@ -123,6 +136,7 @@ impl Run {
             rig,
             gib,
             empty,
+            empty_open,
             rows: Vec::new(),
         })
     }
@@ -275,7 +289,24 @@ impl Run {
         self.change(LOG_BYTES / 4096)?;
         self.rig.detach();
         self.rig.ashlar("dev kill daemon-1")?;
+        let open = offline::read_by_open(&self.rig.disks()[0])?;
         let written = self.rig.start_all()?.read;
+        self.record_total(
+            "restart-written-open",
+            "read by the open after writes and kill -9",
+            open,
+        );
+        self.record_per_tib(
+            "restart-written-index",
+            "the same, less baseline and WAL",
+            open - self.empty_open - LOG_BYTES as f64,
+            512.0,
+        );
+        self.record_total(
+            "restart-written-later",
+            "read after that open, until idle",
+            written - open,
+        );
         self.record_total(
             "restart-written",
             "read in total after writes and kill -9",
@@ -343,7 +374,7 @@ impl Run {
         let id = shown["id"].as_str().and_then(|id| id.parse().ok());
         let volume = id.context("`ashlar volume show` returned no volume id")?;
         self.rig.stop_all()?;
-        let rounds = uncached::serial_reads(&self.rig.disks()[0], volume, self.gib)?;
+        let rounds = offline::serial_reads(&self.rig.disks()[0], volume, self.gib)?;
         self.record(
             "uncached-read",
             "serial device reads per uncached 4k read",

@@ -1,7 +1,7 @@
-//! Counts the device latencies of a read that misses the sector cache.
+//! Counts taken by running the store on a stopped daemon's disk.
 //!
-//! The kernel's counters do not show whether two reads overlap. This module therefore runs the store
-//! on a stopped daemon's disk, and completes its I/O in rounds. A round is one device latency.
+//! The kernel's counters show neither where an open ends nor whether two reads overlap. This module
+//! completes the store's I/O in rounds. A round is one device latency.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -14,24 +14,23 @@ use ashlar_proto::ids::{BlockRange, CHUNK_SIZE, ChunkIndex, SnapshotNumber, Volu
 use ashlar_proto::wire::Read;
 use storage_daemon::store::{Store, StoreCommand, StoreConfig, StoreEvent, StoreRequest};
 
-use super::fill::read_superblock;
+use super::fill::{read_superblock, sync_and_evict};
 
 const SAMPLES: u64 = 64;
 /// Bounds an open or a request that never completes.
 const ROUNDS_MAX: u32 = 10_000_000;
 
+/// The bytes that the store reads until it is ready. The disk is left unchanged.
+pub(super) fn read_by_open(disk: &Path) -> Result<f64> {
+    let driver = Driver::open(disk, Writes::Skip)?;
+    // Cached pages could hide reads from the next daemon's counters.
+    sync_and_evict(&driver.file)?;
+    Ok(driver.read_bytes as f64)
+}
+
 /// The most rounds that a 4 KiB read in the first `gib` of a volume takes after an open.
 pub(super) fn serial_reads(disk: &Path, volume: VolumeId, gib: u64) -> Result<u32> {
-    let file = File::options().read(true).write(true).open(disk)?;
-    let (size, boot) = (file.metadata()?.len(), read_superblock(&file)?.boot_id);
-    let store = Store::open(StoreConfig::default(), size, boot, Time(0));
-    let mut driver = Driver {
-        file,
-        store,
-        now: Time(0),
-        in_flight: Vec::new(),
-    };
-    driver.run(StoreEvent::Tick)?;
+    let mut driver = Driver::open(disk, Writes::Apply)?;
     let mut rounds = 0;
     for tag in 0..SAMPLES {
         let chunk = ChunkIndex(u32::try_from((gib << 30) / CHUNK_SIZE * tag / SAMPLES)?);
@@ -53,7 +52,16 @@ pub(super) fn serial_reads(disk: &Path, volume: VolumeId, gib: u64) -> Result<u3
     Ok(rounds)
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Writes {
+    Apply,
+    /// Only for an open, which reads nothing that it has written.
+    Skip,
+}
+
 struct Driver {
+    writes: Writes,
+    read_bytes: usize,
     file: File,
     store: Store,
     now: Time,
@@ -61,6 +69,22 @@ struct Driver {
 }
 
 impl Driver {
+    fn open(disk: &Path, writes: Writes) -> Result<Self> {
+        let file = File::options().read(true).write(true).open(disk)?;
+        let (size, boot) = (file.metadata()?.len(), read_superblock(&file)?.boot_id);
+        let store = Store::open(StoreConfig::default(), size, boot, Time(0));
+        let mut driver = Self {
+            writes,
+            read_bytes: 0,
+            file,
+            store,
+            now: Time(0),
+            in_flight: Vec::new(),
+        };
+        driver.run(StoreEvent::Tick)?;
+        Ok(driver)
+    }
+
     /// Returns the rounds until the store is ready or responds.
     fn run(&mut self, event: StoreEvent) -> Result<u32> {
         let mut is_done = self.step(event)?;
@@ -93,7 +117,7 @@ impl Driver {
         Ok(is_done)
     }
 
-    fn execute(&self, command: DiskCommand) -> Result<DiskCompletion> {
+    fn execute(&mut self, command: DiskCommand) -> Result<DiskCompletion> {
         let mut bytes = Vec::new();
         let token = match command {
             DiskCommand::Read {
@@ -101,6 +125,7 @@ impl Driver {
                 offset,
                 length,
             } => {
+                self.read_bytes += length;
                 bytes.resize(length, 0);
                 self.file.read_exact_at(&mut bytes, offset)?;
                 token
@@ -111,7 +136,9 @@ impl Driver {
                 data,
                 ..
             } => {
-                self.file.write_all_at(&data.concat(), offset)?;
+                if self.writes == Writes::Apply {
+                    self.file.write_all_at(&data.concat(), offset)?;
+                }
                 token
             }
             DiskCommand::Sync { token } | DiskCommand::Discard { token, .. } => token,
