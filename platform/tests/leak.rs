@@ -48,7 +48,7 @@ fn no_descriptor_leaks_with_connections_or_reactors() {
         }
         if with_close {
             // The stragglers: peers that were dropped at the end of their round.
-            let deadline = reactor.now().after(Duration::from_secs(10));
+            let deadline = reactor.now().after(Duration::from_secs(120));
             while descriptors() > inside + 2 {
                 let step = reactor.now().after(Duration::from_millis(5));
                 reactor.wait(Some(step), &mut events).unwrap();

@@ -99,7 +99,7 @@ fn a_peer_that_does_not_read_is_given_up() {
 
 #[test]
 fn a_refused_connection_is_closed_with_the_reason() {
-    let address = TcpListener::bind(LOCAL).unwrap().local_addr().unwrap();
+    let (_port, address) = reserve_port();
     let mut reactor = reactor();
     let conn = reactor.connect_tcp(address);
     assert_eq!(
@@ -222,6 +222,7 @@ fn close_after_send_delivers_everything_even_if_the_peer_still_sends() {
 
 /// What a peer has received when it ends; nothing is reported meanwhile.
 fn received_by(peer: thread::JoinHandle<Vec<u8>>, reactor: &mut Reactor) -> Vec<u8> {
+    postpone_timeouts(reactor);
     let (mut events, deadline) = (Vec::new(), reactor.now().after(PATIENCE));
     while !peer.is_finished() {
         let step = reactor.now().after(Duration::from_millis(10));

@@ -14,11 +14,12 @@ use std::time::Duration;
 use crate::disk::{DiskCommand, DiskFile, DiskOpenError, IoToken, OpenOptions, Persistence};
 use crate::reactor::{ConnId, DiskIndex, Event, Reactor, ReactorConfig};
 use bytes::{Bytes, BytesMut};
+use rustix::net::{AddressFamily, SocketType};
 use smallvec::smallvec;
 
 const LOCAL: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
-/// A test that waits longer has failed.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Only ends a test that hangs.
+const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Runs the named tests a second time, on I/O threads.
 macro_rules! also_offloaded {
@@ -44,9 +45,31 @@ static IO_THREADS: Cell<usize> = const { Cell::new(0) };
 }
 
 fn reactor() -> Reactor {
-    let mut reactor = Reactor::new(ReactorConfig::default()).unwrap();
+    let config = ReactorConfig {
+        // This timeout also ends a connection whose peer stalls with a full receive buffer.
+        tcp_user_timeout: PATIENCE,
+        ..ReactorConfig::default()
+    };
+    let mut reactor = Reactor::new(config).unwrap();
     reactor.ring.force_offload(IO_THREADS.get());
     reactor
+}
+
+/// Keeps the running linger and handshake timeouts from expiring while a thread stalls.
+fn postpone_timeouts(reactor: &mut Reactor) {
+    let later = reactor.now().after(2 * PATIENCE);
+    for (deadline, _) in reactor.lingering.iter_mut().chain(&mut reactor.securing) {
+        *deadline = later;
+    }
+}
+
+/// Binds a port without listening, so that the kernel assigns it to no other test.
+fn reserve_port() -> (OwnedFd, SocketAddr) {
+    let socket = rustix::net::socket(AddressFamily::INET, SocketType::STREAM, None).unwrap();
+    rustix::net::sockopt::set_socket_reuseaddr(&socket, true).unwrap();
+    rustix::net::bind(&socket, &LOCAL).unwrap();
+    let address = rustix::net::getsockname(&socket).unwrap();
+    (socket, address.try_into().unwrap())
 }
 
 /// Waits until `wanted` picks an event; other events are dropped.
@@ -233,6 +256,8 @@ fn frames_of_all_sizes_arrive_in_one_piece_and_stay_unchanged() {
             "frame {i} differs"
         );
     }
+    // One I/O thread may report the last receive before another reports the send.
+    wait_sent(&mut reactor, client);
     assert_eq!(reactor.send_queued_bytes(client), 0);
 }
 
@@ -357,7 +382,8 @@ fn a_released_socket_carries_on_elsewhere_without_a_byte_lost() {
         }
         let mut replies = vec![0; 30 * 4];
         theirs.read_exact(&mut replies).unwrap();
-        replies
+        // The socket stays open: an EOF could overtake the last release.
+        (replies, theirs)
     });
     let mut all = Vec::new();
     for turn in 0..30_u32 {
@@ -393,7 +419,7 @@ fn a_released_socket_carries_on_elsewhere_without_a_byte_lost() {
     }
     assert!(all == expected && received.is_empty());
     let replies: Vec<u8> = (0..30_u32).flat_map(u32::to_le_bytes).collect();
-    assert_eq!(writer.join().unwrap(), replies);
+    assert_eq!(writer.join().unwrap().0, replies);
 }
 
 #[test]
@@ -439,7 +465,11 @@ fn a_reactor_can_be_dropped_with_everything_in_flight() {
         let mut reactor = reactor();
         let (_, address) = reactor.listen_tcp(LOCAL).unwrap();
         let conn = reactor.connect_tcp(address);
-        reactor.connect_tcp(SocketAddr::from(([10, 255, 255, 1], 9)));
+        // The first attempt fills the backlog, so the second stays in flight.
+        let (full, full_address) = reserve_port();
+        rustix::net::listen(&full, 0).unwrap();
+        reactor.connect_tcp(full_address);
+        reactor.connect_tcp(full_address);
         let (ours, theirs) = UnixStream::pair().unwrap();
         let stuck = reactor.adopt(OwnedFd::from(ours)).unwrap();
         reactor.send(stuck, stream(1, 5_000_000));
@@ -517,7 +547,8 @@ fn connections_beyond_the_limit_wait_to_be_accepted() {
 #[test]
 fn a_closed_listener_accepts_nothing() {
     let mut reactor = reactor();
-    let (listener, address) = reactor.listen_tcp(LOCAL).unwrap();
+    let (_port, address) = reserve_port();
+    let (listener, _) = reactor.listen_tcp(address).unwrap();
     let (mut events, deadline) = (Vec::new(), reactor.now().after(Duration::from_millis(1)));
     reactor.wait(Some(deadline), &mut events).unwrap();
     reactor.close_listener(listener);

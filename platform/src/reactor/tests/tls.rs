@@ -14,12 +14,18 @@ fn client_end() -> TlsEnd {
     TlsEnd::Client(configs().1, ServerName::try_from("peer").unwrap())
 }
 
+/// Starts a handshake that does not time out.
+fn secure(reactor: &mut Reactor, conn: ConnId, end: TlsEnd) {
+    reactor.secure(conn, end).unwrap();
+    postpone_timeouts(reactor);
+}
+
 /// Connects, and waits until the connection is secured.
 fn connect(reactor: &mut Reactor, address: SocketAddr) -> ConnId {
     let conn = reactor.connect_tcp(address);
     until(reactor, |reactor, event| match event {
         Event::Connected { conn } => {
-            reactor.secure(conn, client_end()).unwrap();
+            secure(reactor, conn, client_end());
             None
         }
         Event::Secured { conn } => {
@@ -36,7 +42,7 @@ fn connect(reactor: &mut Reactor, address: SocketAddr) -> ConnId {
 fn echo_secured(reactor: &mut Reactor) -> Option<std::io::Error> {
     until(reactor, |reactor, event| match event {
         Event::Accepted { conn, .. } => {
-            reactor.secure(conn, server_end()).unwrap();
+            secure(reactor, conn, server_end());
             None
         }
         Event::Received { conn } => {
@@ -52,7 +58,6 @@ fn echo_secured(reactor: &mut Reactor) -> Option<std::io::Error> {
 #[test]
 fn a_stream_comes_back_whole_also_to_a_peer_that_is_slow_to_read() {
     const LENGTH: usize = 20 << 20;
-    // Before the handshake timeout starts.
     let sent = stream(7, LENGTH);
     let mut server = reactor();
     let (_, address) = server.listen_tcp(LOCAL).unwrap();
@@ -106,7 +111,7 @@ fn a_large_frame_arrives_in_one_piece_and_aligned() {
     let mut frames = 0;
     let conn = until(&mut server, |reactor, event| {
         match event {
-            Event::Accepted { conn, .. } => reactor.secure(conn, server_end()).unwrap(),
+            Event::Accepted { conn, .. } => secure(reactor, conn, server_end()),
             Event::Received { conn } => {
                 while reactor.input(conn).len() >= LENGTH {
                     let frame = reactor.input(conn).split_to(LENGTH);
@@ -190,7 +195,14 @@ fn a_handshake_that_never_ends_is_ended() {
     let mut server = reactor();
     let (_, address) = server.listen_tcp(LOCAL).unwrap();
     let _silent = TcpStream::connect(address).unwrap();
-    let error = echo_secured(&mut server).expect("an error");
+    let conn = until(&mut server, |_, event| match event {
+        Event::Accepted { conn, .. } => Some(conn),
+        _ => None,
+    });
+    server.secure(conn, server_end()).unwrap();
+    let limit = server.now().after(Duration::from_secs(20));
+    assert!(server.first_deadline(None).unwrap() < limit);
+    let error = closed(&mut server, conn).expect("an error");
     assert_eq!(TlsError::of(&error), Some(&TlsError::HandshakeTimeout));
 }
 
