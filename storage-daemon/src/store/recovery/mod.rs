@@ -242,12 +242,7 @@ impl Recovery {
                 if self.walk_wal(device) {
                     return Ok(true);
                 }
-                let bytes = self.bytes_to_search(device);
-                for at in (0..bytes).step_by(WINDOW as usize) {
-                    let length = WINDOW.min(bytes - at);
-                    self.reads
-                        .push_back((at, device.geometry.log_offset + at, length));
-                }
+                self.begin_search(device);
                 Step::Scan
             }
             Step::Scan => {
@@ -388,9 +383,7 @@ impl Recovery {
             Step::Bodies => self.on_body(&mut contents.index, id, bytes.as_deref()),
             Step::Checkpoint => self.on_frame(device, &mut contents.index, bytes.as_deref()),
             Step::Sectors => self.on_sectors(device, &mut contents.index, id, bytes.as_deref()),
-            Step::Wal => {
-                self.window = bytes.unwrap_or_default();
-            }
+            Step::Wal => self.on_window(bytes),
             Step::Scan => self.on_scan(device, id, bytes.as_deref()),
             Step::Pages => self.on_fresh_page(id, bytes.as_deref()),
             Step::FixRead => {

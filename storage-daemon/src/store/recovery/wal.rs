@@ -59,9 +59,23 @@ impl Recovery {
         };
         self.window_length = bytes;
         self.window_at = at;
-        self.window = Bytes::new();
-        self.reads.push_back((at, geometry.log_offset + at, bytes));
+        // Keep the part of the batch that the last window has.
+        self.window = match start {
+            Some(start) if start < self.window.len() => self.window.slice(start..),
+            _ => Bytes::new(),
+        };
+        let kept = self.window.len() as u64;
+        self.reads
+            .push_back((at, geometry.log_offset + at + kept, bytes - kept));
         None
+    }
+
+    /// Completes the window. A failed read leaves it empty.
+    pub(super) fn on_window(&mut self, bytes: Option<Bytes>) {
+        self.window = match bytes {
+            Some(rest) if !self.window.is_empty() => [&self.window[..], &rest[..]].concat().into(),
+            whole => whole.unwrap_or_default(),
+        };
     }
 
     /// Takes one step along the chain. Returns false at its end.
@@ -143,16 +157,34 @@ impl Recovery {
         }))
     }
 
-    /// WAL bytes to scan for batches that the walk missed. Zero if the walk reached the last batch
-    /// of a clean shutdown, since sequences skip the leftovers of earlier crashes.
-    pub(super) fn bytes_to_search(&self, device: &Device) -> u64 {
+    /// Queues the scan for batches that the walk missed. There is none if the walk reached the last
+    /// batch of a clean shutdown, since sequences skip the leftovers of earlier crashes.
+    pub(super) fn begin_search(&mut self, device: &Device) {
         let last = self
             .found
             .last()
             .map_or(device.superblock.tail_sequence, |f| f.header.sequence);
-        match device.superblock.clean && last == device.superblock.durable_sequence {
-            true => 0,
-            false => device.geometry.log_bytes,
+        if device.superblock.clean && last == device.superblock.durable_sequence {
+            return;
+        }
+        // A batch whose blocks all verified hides no other header. A torn one may.
+        let mut verified: Vec<(u64, u64)> = self
+            .found
+            .iter()
+            .filter(|f| f.bad.is_empty())
+            .map(|f| (f.offset, f.offset + f.header.total_bytes()))
+            .collect();
+        verified.sort_unstable();
+        verified.push((device.geometry.log_bytes, device.geometry.log_bytes));
+        let mut at = 0;
+        for (start, end) in verified {
+            while at < start {
+                let length = (WINDOW - at % WINDOW).min(start - at);
+                self.reads
+                    .push_back((at, device.geometry.log_offset + at, length));
+                at += length;
+            }
+            at = end;
         }
     }
 
