@@ -70,9 +70,12 @@ pub trait Engine {
     fn identity(&self) -> Option<StoreIdentity>;
     /// See [`Store::allow_format_2`].
     fn allow_format_2(&mut self) {}
+    /// See [`Store::set_disk_bytes`]. The reference store has no size.
+    #[cfg(test)]
+    fn set_disk_bytes(&mut self, bytes: u64);
 }
 
-impl<S: ChunkStore> Engine for DiskEngine<S> {
+impl<S: ChunkStore + 'static> Engine for DiskEngine<S> {
     fn step(&mut self, now: Time, event: EngineEvent, out: &mut Vec<EngineCommand>) {
         DiskEngine::step(self, now, event, out);
     }
@@ -87,6 +90,14 @@ impl<S: ChunkStore> Engine for DiskEngine<S> {
 
     fn allow_format_2(&mut self) {
         self.store_mut().allow_format_2();
+    }
+
+    #[cfg(test)]
+    fn set_disk_bytes(&mut self, bytes: u64) {
+        let store: &mut dyn std::any::Any = self.store_mut();
+        if let Some(store) = store.downcast_mut::<Store>() {
+            store.set_disk_bytes(bytes);
+        }
     }
 }
 
@@ -156,6 +167,16 @@ impl Node {
     /// Lets the disk migrate to format 2 at its next event.
     pub(super) fn migrate_now(&mut self) {
         self.migrates_in = 1;
+    }
+
+    /// Enlarges the disk in place. A running store starts to grow in the next round.
+    #[cfg(test)]
+    pub(super) fn grow_disk(&mut self, bytes: u64) {
+        self.disk.grow(bytes);
+        if let Some(engine) = self.engine.as_mut() {
+            engine.set_disk_bytes(bytes);
+            self.touched = true;
+        }
     }
 
     /// A node that is down, with a formatted disk.

@@ -608,7 +608,7 @@ pub(super) fn settle(cluster: &mut Cluster) -> Result<(), String> {
 }
 
 /// Flushes, asks for holes, reads everything, compares the replicas.
-fn finish(cluster: &mut Cluster) -> Result<(), String> {
+pub(super) fn finish(cluster: &mut Cluster) -> Result<(), String> {
     let host = cluster.newest;
     cluster.submit(host, FLUSH);
     settle(cluster)?;
@@ -631,7 +631,7 @@ fn finish(cluster: &mut Cluster) -> Result<(), String> {
     clones::read_back(cluster)
 }
 
-fn judge(cluster: &Cluster) -> Result<(), String> {
+pub(super) fn judge(cluster: &Cluster) -> Result<(), String> {
     oracle::check(&cluster.history).map_err(|violation| {
         format!(
             "{violation}\n{}",

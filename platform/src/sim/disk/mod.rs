@@ -205,6 +205,15 @@ impl SimDisk {
         self.config.size_bytes
     }
 
+    /// Enlarges the disk. The added space reads as zeroes, and the size survives a power cut.
+    pub fn grow(&mut self, size_bytes: u64) {
+        assert!(
+            size_bytes >= self.config.size_bytes && size_bytes.is_multiple_of(BLOCK),
+            "a disk only grows, and by whole blocks"
+        );
+        self.config.size_bytes = size_bytes;
+    }
+
     /// What was done so far.
     pub fn stats(&self) -> DiskStats {
         self.stats

@@ -83,7 +83,12 @@ pub(in crate::sim) fn check(cluster: &mut Cluster) -> Result<(), String> {
     // Pages that two owners have, or none, show while there are owners. What was damaged on purpose may keep a disk from being opened again.
     // Where replicas still move, daemons hold the volume for that.
     let rests = !cluster.setup.operators;
-    if cluster.metadata.snapshots.taken > 0 && !cluster.errors_allowed && rests {
+    let original = cluster.setup.disk_bytes;
+    let grown = cluster
+        .nodes
+        .values()
+        .any(|n| n.disk.size_bytes() > original);
+    if (cluster.metadata.snapshots.taken > 0 || grown) && !cluster.errors_allowed && rests {
         stop(cluster, "sound", |_| true)?;
         start(cluster)?;
     }

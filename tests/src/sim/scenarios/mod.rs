@@ -3,6 +3,8 @@
 pub(super) mod clones;
 pub mod eviction;
 pub(super) mod full_disks;
+#[cfg(test)]
+mod grown_disks;
 pub mod growth;
 pub(super) mod isolated_node;
 pub mod multi_attach;
