@@ -588,12 +588,29 @@ fn a_disk_whose_log_gives_a_page_to_two_is_refused() {
 
 /// Clients that read wait behind all that it has given to the device.
 #[test]
+fn write_back_refills_its_queue_in_batches() {
+    let mut rig = Rig::new();
+    rig.fill();
+    for page in 0..64 {
+        rig.write(page * 16, 1, 2);
+    }
+    rig.now = rig.now.after(Duration::from_secs(3));
+    rig.step(StoreEvent::Tick);
+    let mut depths = Vec::new();
+    while rig.turn() {
+        depths.push(rig.disk.in_flight());
+    }
+    let refills = depths.iter().filter(|depth| **depth >= 16).count();
+    assert!((2..=5).contains(&refills), "{depths:?}");
+}
+
+#[test]
 fn write_back_hurries_only_as_the_log_fills() {
     let mut rig = Rig::new();
     let bytes = rig.store.contents.wal.bytes;
     let mut most = |used| {
         rig.store.contents.wal.set_used(used);
-        writeback::policy::writes_in_flight_max(
+        writeback::policy::queue_depth(
             rig.store.load(),
             &rig.store.device.config,
             &rig.store.contents.wal,

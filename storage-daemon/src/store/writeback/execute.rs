@@ -9,7 +9,7 @@ use ashlar_platform::disk::{DiskCommand, Persistence};
 use ashlar_proto::ids::BLOCK_SIZE;
 use smallvec::SmallVec;
 
-use super::policy::{paused_until, writes_in_flight_max};
+use super::policy::{paused_until, queue_depth};
 use super::{Pass, Stage, WalRead};
 use crate::format::PAGE_SECTOR_BYTES;
 use crate::store::api::StoreCommand;
@@ -21,6 +21,10 @@ use crate::store::device::io_queue::IoOwner;
 use crate::store::index::sector_cache::SECTORS_PER_BLOCK;
 use crate::store::load::Load;
 use crate::store::wal::Wal;
+
+/// Writes by which a refill exceeds the queue depth. Replacing each completed write at once would
+/// cost a device notification per write.
+const REFILL_WRITES: u32 = 12;
 
 /// Maximum sectors per write.
 const SECTORS_MAX: u32 = 64;
@@ -96,7 +100,7 @@ impl Pass {
         wal: &Wal,
         out: &mut Vec<StoreCommand>,
     ) {
-        while self.outstanding < writes_in_flight_max(load, &device.config, wal) / 2
+        while self.outstanding < queue_depth(load, &device.config, wal) / 2
             && paused_until(load, device).is_none()
             && let Some(index) = self.unread.next()
         {
@@ -162,8 +166,11 @@ impl Pass {
         contents: &mut Contents,
         out: &mut Vec<StoreCommand>,
     ) {
-        let most = writes_in_flight_max(load, &device.config, &contents.wal);
-        while self.outstanding < most {
+        let depth = queue_depth(load, &device.config, &contents.wal);
+        if self.outstanding >= depth {
+            return;
+        }
+        while self.outstanding < depth + REFILL_WRITES {
             // Build lazily, to keep the thread responsive.
             while self.writes.is_empty() && self.build_more(device, contents) {}
             if self.writes.is_empty() || !device.pacer.take() {

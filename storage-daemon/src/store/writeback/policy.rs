@@ -12,10 +12,10 @@ use crate::store::space::reclaim::Reclaimer;
 use crate::store::wal::{BatchInfo, Wal};
 
 /// Queue depth when the WAL is full.
-const WRITES_IN_FLIGHT_MAX: u32 = 32;
+const QUEUE_DEPTH_MAX: u32 = 32;
 
 /// Queue depth at the threshold. Kept low because client reads queue behind these writes.
-const WRITES_IN_FLIGHT_MIN: u32 = 4;
+const QUEUE_DEPTH_MIN: u32 = 4;
 
 /// Maximum pages per pass. Staged pages take little WAL space, but each needs a plan in memory. A
 /// lower limit means more syncs and sector writes.
@@ -124,16 +124,16 @@ pub(super) fn end_of_run(config: &StoreConfig, Contents { index, wal, .. }: &Con
 }
 
 /// The queue depth of write-back, which grows as the WAL fills.
-pub(crate) fn writes_in_flight_max(load: Load, config: &StoreConfig, wal: &Wal) -> u32 {
+pub(crate) fn queue_depth(load: Load, config: &StoreConfig, wal: &Wal) -> u32 {
     if load.updates_queued {
-        return WRITES_IN_FLIGHT_MAX;
+        return QUEUE_DEPTH_MAX;
     }
     let begins = wal_threshold(config, wal);
     let ends = wal.bytes.saturating_sub(wal.reserve);
     let room = ends.saturating_sub(begins).max(1);
     let taken = wal.used().saturating_sub(begins).min(room);
-    let more = u64::from(WRITES_IN_FLIGHT_MAX - WRITES_IN_FLIGHT_MIN) * taken / room;
-    WRITES_IN_FLIGHT_MIN + more as u32
+    let more = u64::from(QUEUE_DEPTH_MAX - QUEUE_DEPTH_MIN) * taken / room;
+    QUEUE_DEPTH_MIN + more as u32
 }
 
 /// The end of the current pacing pause. There is none while a request waits for write-back.
