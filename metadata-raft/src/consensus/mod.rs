@@ -21,7 +21,7 @@ use ashlar_proto::rpc::metadata as pb;
 use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{LinearizableReadError, RaftError};
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tonic::Status;
 
 use self::fault::{Fault, Unconfirmed, no_quorum, write_fault};
@@ -71,6 +71,7 @@ pub struct Consensus {
     role: watch::Receiver<Role>,
     startup: Startup,
     reads: ReadBarrier<Result<(), Unconfirmed>>,
+    membership_lock: Mutex<()>,
 }
 
 impl Consensus {
@@ -88,6 +89,7 @@ impl Consensus {
             role,
             startup,
             reads: ReadBarrier::default(),
+            membership_lock: Mutex::default(),
         }
     }
 
@@ -98,6 +100,12 @@ impl Consensus {
     /// The openraft handle, for membership changes and shutdown. Commands use [`Self::propose`].
     pub fn raft(&self) -> &Raft {
         &self.raft
+    }
+
+    /// Held throughout every membership change. A change has two steps, and openraft rejects the
+    /// second if another change came between them.
+    pub(crate) fn membership_lock(&self) -> &Mutex<()> {
+        &self.membership_lock
     }
 
     /// The state machine's handle, for subscriptions to changes.

@@ -14,7 +14,7 @@ use openraft::{BasicNode, ChangeMembers};
 use crate::context::Context;
 use crate::raft::types::MemberId;
 
-/// An uninterrupted change takes its second step well within this time.
+/// The pause before each attempt.
 const SECOND_STEP_AFTER: Duration = Duration::from_secs(1);
 
 /// Runs for the life of the member.
@@ -28,6 +28,7 @@ pub(crate) async fn run(cx: Arc<Context>) {
             continue;
         }
         tokio::time::sleep(SECOND_STEP_AFTER).await;
+        let _guard = cx.consensus.membership_lock().lock().await;
         if !has_unfinished_change(&cx) {
             continue;
         }

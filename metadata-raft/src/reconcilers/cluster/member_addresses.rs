@@ -79,6 +79,10 @@ async fn record(cx: &Context, moved: BTreeMap<MemberId, BasicNode>) {
     if moved.is_empty() {
         return;
     }
+    // A running change may remove these members, so leave them to the next round.
+    let Ok(_guard) = cx.consensus.membership_lock().try_lock() else {
+        return;
+    };
     let addresses = format!("{moved:?}");
     let change = ChangeMembers::SetNodes(moved);
     match cx.consensus.raft().change_membership(change, true).await {

@@ -34,6 +34,7 @@ pub(crate) async fn add_member(
     }
     validate::text("address", &request.address)?;
     cx.consensus.linearize().await?;
+    let _guard = cx.consensus.membership_lock().lock().await;
     let cluster = cx.consensus.cluster();
     if let Some(member) = cluster.members.iter().find(|m| m.id == request.id) {
         if member.address != request.address {
@@ -83,6 +84,7 @@ pub(crate) async fn remove_member(
     request: pb::RemoveMemberRequest,
 ) -> Result<pb::Cluster, Fault> {
     cx.consensus.linearize().await?;
+    let _guard = cx.consensus.membership_lock().lock().await;
     let cluster = cx.consensus.cluster();
     let Some(member) = cluster.members.iter().find(|m| m.id == request.id) else {
         return Ok(cluster);

@@ -50,6 +50,26 @@ async fn a_member_is_not_taken_out_if_the_others_could_decide_nothing_then() {
     assert_eq!(cluster.voters().await, 2);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_membership_changes_both_succeed() {
+    let cluster = Cluster::start(5).await;
+    let leader = cluster.leader().await;
+    let others: Vec<u64> = (1..=5).filter(|id| *id != leader).collect();
+    let remove = |id| {
+        let mut client = cluster.client(leader);
+        let request = pb::RemoveMemberRequest {
+            request_id: request(),
+            id,
+        };
+        async move { client.remove_member(request).await.unwrap() }
+    };
+    tokio::join!(remove(others[0]), remove(others[1]));
+    eventually("both members are removed", || async {
+        (cluster.voters().await == 3).then_some(())
+    })
+    .await;
+}
+
 /// Waits until every running member records these addresses.
 async fn all_record(cluster: &Cluster, addresses: &BTreeMap<u64, SocketAddr>) {
     let wanted: Vec<_> = addresses.values().map(ToString::to_string).collect();
