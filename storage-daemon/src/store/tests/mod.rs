@@ -586,7 +586,6 @@ fn a_disk_whose_log_gives_a_page_to_two_is_refused() {
     }
 }
 
-/// Clients that read wait behind all that it has given to the device.
 #[test]
 fn write_back_refills_its_queue_in_batches() {
     let mut rig = Rig::new();
@@ -604,6 +603,7 @@ fn write_back_refills_its_queue_in_batches() {
     assert!((2..=5).contains(&refills), "{depths:?}");
 }
 
+/// Clients that read wait behind all that it has given to the device.
 #[test]
 fn write_back_hurries_only_as_the_log_fills() {
     let mut rig = Rig::new();
