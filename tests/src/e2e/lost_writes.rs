@@ -5,10 +5,9 @@ use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use ashlar_bench::disk_file;
 use ashlar_platform::clock::Time;
-use ashlar_platform::disk::{DiskCommand, DiskCompletion};
 use ashlar_proto::ids::{Version, VolumeId};
-use bytes::Bytes;
 use storage_daemon::format::{SUPERBLOCK_OFFSETS, Superblock};
 use storage_daemon::store::{Store, StoreCommand, StoreConfig, StoreEvent, StoreRequest};
 
@@ -60,9 +59,9 @@ fn run(file: &File, mut store: Store, request: StoreRequest) {
         );
         for command in out {
             match command {
-                StoreCommand::Disk(command) => {
-                    events.push_back(StoreEvent::Disk(io(file, command)))
-                }
+                StoreCommand::Disk(command) => events.push_back(StoreEvent::Disk(
+                    disk_file::execute(file, command).expect("disk I/O"),
+                )),
                 StoreCommand::Ready(_) | StoreCommand::Reply { result: Ok(_), .. } => {
                     let next = requests.pop_front();
                     events.extend(next.map(|request| StoreEvent::Request { tag: 1, request }));
@@ -71,34 +70,5 @@ fn run(file: &File, mut store: Store, request: StoreRequest) {
                 other => panic!("the store fails: {other:?}"),
             }
         }
-    }
-}
-
-fn io(file: &File, command: DiskCommand) -> DiskCompletion {
-    let mut read = Vec::new();
-    let token = match command {
-        DiskCommand::Read {
-            token,
-            offset,
-            length,
-        } => {
-            read.resize(length, 0);
-            file.read_exact_at(&mut read, offset).expect("a read");
-            token
-        }
-        DiskCommand::Write {
-            token,
-            offset,
-            data,
-            ..
-        } => {
-            file.write_all_at(&data.concat(), offset).expect("a write");
-            token
-        }
-        DiskCommand::Sync { token } | DiskCommand::Discard { token, .. } => token,
-    };
-    DiskCompletion {
-        token,
-        result: Ok(Bytes::from(read)),
     }
 }

@@ -48,15 +48,10 @@ enum Part {
 }
 
 impl CostsArgs {
-    fn sizes(&self, part: Part) -> &[u64] {
-        let all = match part {
-            Part::Filled | Part::Restarts => &self.gib,
-            Part::Trims => &self.trim_gib,
-        };
+    /// The sizes to measure, unless `--only` names none of `parts`.
+    fn sizes<'a>(&self, all: &'a [u64], parts: &[Part]) -> &'a [u64] {
         match self.only {
-            Some(only) if only != part => &[],
-            // `Filled` includes them.
-            None if part == Part::Restarts => &[],
+            Some(only) if !parts.contains(&only) => &[],
             _ if self.options.quick => &all[..1],
             _ => all,
         }
@@ -66,25 +61,16 @@ impl CostsArgs {
 pub fn run(args: &CostsArgs) -> Result<bool> {
     let work = report::begin(&args.options)?;
     let mut rows = Vec::new();
-    for &gib in args.sizes(Part::Filled) {
+    for &gib in args.sizes(&args.gib, &[Part::Filled, Part::Restarts]) {
         let mut run = Run::prepare(&work, gib)?;
-        run.overwrites()?;
-        run.deletions()?;
-        run.rotation()?;
-        run.restarts()?;
-        run.resync()?;
-        run.memory()?;
-        run.uncached_reads()?;
+        match args.only {
+            Some(Part::Restarts) => run.restarts()?,
+            _ => run.all()?,
+        }
         run.rig.cluster.discard_data();
         rows.append(&mut run.rows);
     }
-    for &gib in args.sizes(Part::Restarts) {
-        let mut run = Run::prepare(&work, gib)?;
-        run.restarts()?;
-        run.rig.cluster.discard_data();
-        rows.append(&mut run.rows);
-    }
-    for &gib in args.sizes(Part::Trims) {
+    for &gib in args.sizes(&args.trim_gib, &[Part::Trims]) {
         rows.extend(trims::measure(&work, gib)?);
     }
     report::conclude(&args.options, "costs.json", &rows, &rows, "")
@@ -139,6 +125,16 @@ impl Run {
             empty_open,
             rows: Vec::new(),
         })
+    }
+
+    fn all(&mut self) -> Result<()> {
+        self.overwrites()?;
+        self.deletions()?;
+        self.rotation()?;
+        self.restarts()?;
+        self.resync()?;
+        self.memory()?;
+        self.uncached_reads()
     }
 
     fn record(

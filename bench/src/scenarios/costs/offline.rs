@@ -4,10 +4,10 @@
 //! completes the store's I/O in rounds. A round is one device latency.
 
 use std::fs::File;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use ashlar_bench::disk_file;
 use ashlar_platform::clock::Time;
 use ashlar_platform::disk::{DiskCommand, DiskCompletion};
 use ashlar_proto::ids::{BlockRange, CHUNK_SIZE, ChunkIndex, SnapshotNumber, VolumeId};
@@ -117,35 +117,12 @@ impl Driver {
         Ok(is_done)
     }
 
-    fn execute(&mut self, command: DiskCommand) -> Result<DiskCompletion> {
-        let mut bytes = Vec::new();
-        let token = match command {
-            DiskCommand::Read {
-                token,
-                offset,
-                length,
-            } => {
-                self.read_bytes += length;
-                bytes.resize(length, 0);
-                self.file.read_exact_at(&mut bytes, offset)?;
-                token
-            }
-            DiskCommand::Write {
-                token,
-                offset,
-                data,
-                ..
-            } => {
-                if self.writes == Writes::Apply {
-                    self.file.write_all_at(&data.concat(), offset)?;
-                }
-                token
-            }
-            DiskCommand::Sync { token } | DiskCommand::Discard { token, .. } => token,
-        };
-        Ok(DiskCompletion {
-            token,
-            result: Ok(bytes.into()),
-        })
+    fn execute(&mut self, mut command: DiskCommand) -> Result<DiskCompletion> {
+        match &mut command {
+            DiskCommand::Read { length, .. } => self.read_bytes += *length,
+            DiskCommand::Write { data, .. } if self.writes == Writes::Skip => data.clear(),
+            _ => {}
+        }
+        Ok(disk_file::execute(&self.file, command)?)
     }
 }
