@@ -72,6 +72,7 @@ planted_bugs! {
     PullSkipsTrims, "R7", "A pull leaves at the target what its source trimmed.";
     PullKeepsExtra, "R7", "A pull leaves at the target what its source does not have.";
     PullUndoesNewer, "R7", "The source is the truth also for what is newer than the rebuild.";
+    PullCopiesCorruption, "R7", "A target stores its source's corrupt blocks without trying other sources.";
     // The store.
     LastArrivalWins, "R3", "A block is applied also over a higher version.";
     AnswerBeforeLog, "R5", "A write is answered before it is in the log.";

@@ -59,6 +59,10 @@ const CAUGHT: &[(PlantedBug, World, u64)] = &[
 const ELSEWHERE: &[(&str, &[PlantedBug])] = &[
     ("nbd-client/src/engine/tests/random.rs", &[ReadWithoutLease]),
     (
+        "tests/src/sim/scenarios/corrupt_sources.rs",
+        &[PullCopiesCorruption],
+    ),
+    (
         "nbd-client/src/engine/tests/membership/read_only.rs",
         &[ReadWithoutConfirmation],
     ),

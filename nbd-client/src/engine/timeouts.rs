@@ -52,6 +52,3 @@ pub const BAD_BLOCK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Reconciliation retries an unreadable block for this long, because read errors can be transient.
 /// An open waits for the lease meanwhile.
 pub const RECONCILE_READ_TIMEOUT: Duration = Duration::from_millis(1500);
-/// A failed pull changes its source if that has delivered no block for this long. Matching digests
-/// do not count: the source may be unable to send the blocks that differ.
-pub const PULL_SOURCE_TIMEOUT: Duration = Duration::from_secs(90);

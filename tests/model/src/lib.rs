@@ -38,6 +38,7 @@
 //! - Groups of volumes that are snapshotted together (S3: hold times); merged layers (S6, S7); clones.
 //! - Of shared mode all but W3 and W6: one node forwards one write, on a connection that brings nothing late (W4), and is never put out (W8).
 //! - Rollbacks together with rebuilds or snapshots, and of a disk that keeps its incarnation. The simulator has those.
+//! - A rebuild that gives up on a block that is corrupt at every source. Here it waits for an intact one (`copy-verifies`).
 //! - Torn writes are lost ones here: a store that would show half of a block shows a bad one (R8).
 //! - Answers other than of reads and renewals arrive with what they answer; only requests are late. A flush and a fence are
 //!   applied and answered in one step.

@@ -24,6 +24,8 @@ use super::workload::{Request as UserRequest, Workload};
 /// Once faults stop, everything must be well within this time. The longest chain is: a lease of 2 s, an
 /// opener's patience, several exclusions and rebuilds that interrupt each other.
 pub(super) const SETTLE_MS: u64 = 40_000;
+/// Added after disk faults, because a rebuild waits this long for a block that no source can read.
+const CORRUPT_SOURCE_MS: u64 = 60_000;
 /// How often the end of settling is looked for.
 const LOOK_MS: u64 = 20;
 /// Requests right before power is lost everywhere.
@@ -568,7 +570,8 @@ pub(super) fn healthy(cluster: &Cluster) -> Result<(), String> {
 /// Rule "liveness": every request of the living client is answered, zombies have stopped, and the volume
 /// is fully redundant, within a bound.
 pub(super) fn settle(cluster: &mut Cluster) -> Result<(), String> {
-    let end = cluster.in_ms(SETTLE_MS);
+    let limit_ms = SETTLE_MS + u64::from(cluster.errors_allowed) * CORRUPT_SOURCE_MS;
+    let end = cluster.in_ms(limit_ms);
     loop {
         cluster.run_until(cluster.in_ms(LOOK_MS));
         healthy(cluster)?;
@@ -598,7 +601,7 @@ pub(super) fn settle(cluster: &mut Cluster) -> Result<(), String> {
         if cluster.now() > end {
             let unanswered: Vec<_> = client.in_flight.values().collect();
             return Err(format!(
-                "not settled {SETTLE_MS} ms after the last fault: serving {}, unanswered {unanswered:?}, \
+                "not settled {limit_ms} ms after the last fault: serving {}, unanswered {unanswered:?}, \
                  {zombies} zombies, fully redundant {redundant}, reverting {}",
                 client.serving,
                 cluster.revert.is_some()

@@ -49,8 +49,8 @@ pub fn read_source(
     Some(source)
 }
 
-/// The replica that a rebuild target pulls from. One in `avoid` is chosen only if no other is in
-/// sync: an unreachable replica soon returns or is excluded, which restarts the rebuild.
+/// The replica that a rebuild target pulls from. One in `avoid` is never chosen, because
+/// an unreachable replica soon returns or is excluded, which restarts the rebuild.
 pub fn pull_source(
     replicas: &ReplicaSet,
     now: Time,
@@ -59,11 +59,6 @@ pub fn pull_source(
     avoid: PeerSet,
 ) -> Option<PeerId> {
     let in_sync = replicas.group(g).in_sync();
-    let avoid = if avoid.covers(in_sync) {
-        PeerSet::EMPTY
-    } else {
-        avoid
-    };
     let local = replicas.filter(in_sync, |p| p.distance() == Distance::Node);
     let hash = volume
         .0

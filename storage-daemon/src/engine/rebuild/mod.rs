@@ -446,8 +446,8 @@ impl<S: ChunkStore> DiskEngine<S> {
         let (volume, group) = key;
         match slot.pull.failure() {
             None if slot.pull.source_bad() > 0 => tracing::error!(%volume, group = group.0,
-                blocks = slot.pull.source_bad(), "pulled a replica whose source had corrupt blocks; unless another replica \
-                 has them, reads of those blocks fail until they are overwritten"),
+                blocks = slot.pull.source_bad(), "pulled a replica with blocks that are corrupt at every source; \
+                 reads of those blocks fail until they are overwritten"),
             None => tracing::info!(%volume, group = group.0, chunks = progress.chunks_done,
                 blocks = progress.blocks_moved, "pulled a replica"),
             Some(failure) => {

@@ -1,6 +1,9 @@
 //! The features and failure behaviours that a run exercises, one module each.
 
 pub(super) mod clones;
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
+mod corrupt_sources;
 pub mod eviction;
 pub(super) mod full_disks;
 #[cfg(test)]

@@ -11,9 +11,9 @@
 //! | Flushing | the target's flush completes |
 //! | Promoting | metadata records it as in sync |
 //!
-//! A source is avoided if it delivers nothing, because the target may not reach it even though this
-//! client reaches both. It is also avoided if a scrub finds that it lacks blocks, because the
-//! target has copied the gap. An avoided source does not replace a briefly unreachable one.
+//! Successive pulls use the in-sync replicas in turn, and wait for a briefly unreachable one. The
+//! target may not reach a source, or the source may have corrupt or missing blocks. The target
+//! relies on this order (docs/internals/rebuild.md, "Corrupt sources").
 
 use std::time::Duration;
 
@@ -27,7 +27,6 @@ use crate::engine::common::{Context, PeerId, PeerSet};
 use crate::engine::replicas::{
     Member, Peer, Purpose, ReplicaSet, TargetTag, fence_request, selection,
 };
-use crate::engine::timeouts::PULL_SOURCE_TIMEOUT;
 
 /// The interval between PullStatus requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -53,9 +52,10 @@ enum Stage {
 /// The source and pace of a target's pulls.
 #[derive(Default, Debug)]
 struct Pull {
-    /// The source, and when it was chosen or last delivered a block.
-    source: Option<(PeerId, Time)>,
-    avoided: PeerSet,
+    /// The source of the last PullStart.
+    source: Option<PeerId>,
+    /// The sources of the pulls that started, least recently used first.
+    used: Vec<PeerId>,
     /// The time and the completed chunks of the last status.
     last_status: (Time, u32),
     /// Consecutive pulls that failed without moving a block.
@@ -74,23 +74,25 @@ impl Pull {
         estimate.clamp(POLL_INTERVAL_MIN, POLL_INTERVAL)
     }
 
+    /// The sources whose turn it is not.
+    fn recent_sources(&self, in_sync: PeerSet) -> PeerSet {
+        let used = self.used.iter().rev().copied();
+        let recent = used.filter(|source| in_sync.contains(*source));
+        recent.take(in_sync.len().saturating_sub(1)).collect()
+    }
+
+    fn mark_source_used(&mut self) {
+        self.used.retain(|source| Some(*source) != self.source);
+        self.used.extend(self.source);
+    }
+
     /// Returns the delay until the next attempt.
-    fn on_failed(&mut self, now: Time, moved: u64, sources: PeerSet) -> Duration {
+    fn on_failed(&mut self, moved: u64) -> Duration {
         self.futile_attempts = if moved > 0 {
             0
         } else {
             self.futile_attempts + 1
         };
-        if let Some((source, since)) = self.source
-            && now.since(since) >= PULL_SOURCE_TIMEOUT
-        {
-            self.source = None;
-            self.avoided.insert(source);
-            if self.avoided.covers(sources) {
-                // Start another round through the sources.
-                self.avoided = PeerSet::from_iter([source]);
-            }
-        }
         let doublings = self
             .futile_attempts
             .saturating_sub(1)
@@ -218,13 +220,11 @@ impl Target {
             return;
         }
         let volume = deps.cx.volume();
-        let Some(source) = selection::pull_source(replicas, now, volume, g, self.pull.avoided)
-        else {
+        let recent = self.pull.recent_sources(group.in_sync());
+        let Some(source) = selection::pull_source(replicas, now, volume, g, recent) else {
             return;
         };
-        if self.pull.source.is_none_or(|(last, _)| last != source) {
-            self.pull.source = Some((source, now));
-        }
+        self.pull.source = Some(source);
         let source = replicas.peer(source);
         let body = RequestBody::PullStart(PullStart {
             group: GroupIndex(g as u32),
@@ -265,11 +265,15 @@ impl Target {
         }
     }
 
-    /// Enters Draining, and forgets earlier pulls.
+    /// Enters Draining, and forgets earlier pulls except for the order of their sources.
     fn reset(&mut self) {
         *self = Self {
             stage: Stage::Draining,
             blocks_moved: self.blocks_moved,
+            pull: Pull {
+                used: std::mem::take(&mut self.pull.used),
+                ..Pull::default()
+            },
             ..Self::new(self.group, self.member)
         };
     }
@@ -287,6 +291,7 @@ impl Target {
         if self.stage == Stage::Starting {
             (self.stage, self.outstanding) = (Stage::Pulling, false);
             self.next_at = now.after(POLL_INTERVAL_MIN);
+            self.pull.mark_source_used();
             self.pull.last_status = (now, 0);
         }
     }
@@ -304,11 +309,6 @@ impl Target {
         let increase = progress.blocks_moved.checked_sub(self.blocks_moved);
         let moved = increase.unwrap_or(progress.blocks_moved);
         self.blocks_moved = progress.blocks_moved;
-        if let Some((_, since)) = &mut self.pull.source
-            && moved > 0
-        {
-            *since = now;
-        }
         match progress.state {
             PullState::Running if self.is_own(progress) => {
                 self.next_at = now.after(self.pull.poll_delay(now, progress));
@@ -323,7 +323,7 @@ impl Target {
             | PullState::Complete => {
                 let sources = replicas.group(self.group).in_sync();
                 self.stage = Stage::Draining;
-                self.next_at = now.after(self.pull.on_failed(now, moved, sources));
+                self.next_at = now.after(self.pull.on_failed(moved));
                 // The source may have failed or restarted, which an idle client would not notice.
                 sources.iter().for_each(|source| replicas.ping(cx, source));
             }
@@ -380,9 +380,9 @@ impl Target {
         // A promotion cannot be withdrawn. The scrub then repairs the promoted replica, too.
         let can_restart = (Stage::Draining..Stage::Promoting).contains(&self.stage);
         match self.pull.source {
-            Some((source, _)) if can_restart && sources.contains(source) => {
+            Some(source) if can_restart && sources.contains(source) => {
+                self.pull.mark_source_used();
                 self.reset();
-                self.pull.avoided.insert(source);
                 true
             }
             _ => false,

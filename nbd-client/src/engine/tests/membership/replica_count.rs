@@ -156,8 +156,6 @@ fn a_disk_that_does_not_reach_its_source_is_rebuilt_from_another() {
         write_done(&mut w, c, 8, 8);
         w.run_for(Duration::from_secs(60));
         let from = |w: &World| w.disks[2].pull[&0].source;
-        assert_eq!(from(&w), w.disks[0].id, "it may be back");
-        w.run_for(Duration::from_secs(60));
         assert!(w.all_in_sync());
         assert_eq!(from(&w), w.disks[1].id);
     }

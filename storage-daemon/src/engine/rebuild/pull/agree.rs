@@ -174,6 +174,7 @@ impl Pull {
         self.agreement.exchange = None;
         self.agreement.stands = true;
         if complete {
+            self.corrupt.check_complete()?;
             self.end(PullState::Complete, out);
         }
         Ok(())

@@ -23,7 +23,7 @@ pub enum Decision {
     Tombstone,
     /// The source has nothing: nor may the target.
     Remove,
-    /// The source's data is bad and the target has no copy of it: it is bad here, too.
+    /// The source's data is bad and the target has no copy of it.
     Bad,
 }
 
@@ -77,8 +77,6 @@ pub struct Plan {
     pub runs: std::collections::VecDeque<Run>,
     /// To apply without reading.
     pub direct: Vec<PullBlock>,
-    /// Blocks whose data the source has lost.
-    pub source_bad: u64,
 }
 
 impl Plan {
@@ -113,7 +111,6 @@ impl Plan {
                     Decision::Bad => BlockState::Bad,
                     _ => BlockState::Tombstone,
                 };
-                self.source_bad += u64::from(decision == Decision::Bad);
                 self.direct.push(PullBlock {
                     snapshot: at.snapshot,
                     block: at.block,
@@ -170,9 +167,9 @@ pub struct PlanLimits {
     pub direct: usize,
 }
 
-/// The blocks of a read's answer as the store takes them, and how many were bad at the source.
+/// The blocks of a read's answer as the store takes them.
 /// `None` if the answer is not what was asked for.
-pub fn blocks_of_reply(run: Run, reply: &ReadReply) -> Option<(Vec<PullBlock>, u64)> {
+pub fn blocks_of_reply(run: Run, reply: &ReadReply) -> Option<Vec<PullBlock>> {
     if reply.range != run.range || reply.blocks.len() != usize::from(run.range.count) {
         return None;
     }
@@ -182,15 +179,10 @@ pub fn blocks_of_reply(run: Run, reply: &ReadReply) -> Option<(Vec<PullBlock>, u
         offset: 0,
     };
     let mut blocks = Vec::with_capacity(reply.blocks.len());
-    let mut bad = 0;
     for (index, info) in run.range.blocks().zip(&reply.blocks) {
         let bytes = match info.state {
             BlockState::Data => data.take_block()?,
-            BlockState::Bad => {
-                bad += 1;
-                Bytes::new()
-            }
-            BlockState::Absent | BlockState::Tombstone => Bytes::new(),
+            BlockState::Bad | BlockState::Absent | BlockState::Tombstone => Bytes::new(),
         };
         blocks.push(PullBlock {
             snapshot: run.snapshot,
@@ -201,7 +193,7 @@ pub fn blocks_of_reply(run: Run, reply: &ReadReply) -> Option<(Vec<PullBlock>, u
             data: bytes,
         });
     }
-    Some((blocks, bad))
+    Some(blocks)
 }
 
 /// Takes whole blocks off a payload; copies only a block that straddles two buffers.
@@ -371,8 +363,7 @@ mod tests {
                 .into_iter()
                 .collect(),
             };
-            let (blocks, bad) = blocks_of_reply(run, &reply).unwrap();
-            assert_eq!(bad, 0);
+            let blocks = blocks_of_reply(run, &reply).unwrap();
             assert_eq!(
                 blocks.iter().map(|b| b.block).collect::<Vec<_>>(),
                 [4, 5, 6]

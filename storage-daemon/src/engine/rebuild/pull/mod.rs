@@ -9,15 +9,15 @@
 //! - Every request names the rebuild epoch and the source incarnation that the primary trusts. The
 //!   pull fails if the source has a higher fence or has lost data.
 //! - `Complete` means that every chunk was compared after the pull began and every difference was
-//!   applied. A block lost at the source is marked bad here too, unless the same version is
-//!   present.
+//!   applied. A block that is corrupt at the source prevents that, unless the same version is
+//!   present or no source has it (see `lost`).
 //! - After a reconnect, the pull resumes at the lowest unfinished chunk and repeats in-flight work.
 //! - The constants below bound its memory.
 //!
 //! | State | Event | Next state |
 //! |---|---|---|
 //! | Running | all compared and applied | Complete |
-//! | Running | rejection, faulty peer, too many reconnects, higher fence | Failed |
+//! | Running | rejection, faulty peer, too many reconnects, higher fence, skipped blocks | Failed |
 //!
 //! Each PullStart replaces the pull.
 
@@ -49,7 +49,7 @@ use bytes::Bytes;
 use self::agree::Agreement;
 use self::attempts::Attempts;
 use self::listing::Listing;
-use self::lost::Unknown;
+use self::lost::CorruptBlocks;
 use self::merge::{PlanLimits, Run};
 use self::throttle::Throttle;
 use self::work::ChunkTask;
@@ -123,8 +123,8 @@ pub enum PullFailure {
     /// The source cannot be reached, or does not send what it is asked for.
     #[error("the source is unreachable or does not send the requested data")]
     Unreachable,
-    /// The source has lost the very versions of blocks; see `lost`.
-    #[error("the source has lost the metadata of some blocks")]
+    /// Everything was copied except blocks that the source cannot read; see `lost`.
+    #[error("some blocks are corrupt or unreadable at the source")]
     Unknown,
     /// A newer epoch ended it.
     #[error("a newer epoch fenced the pull")]
@@ -190,8 +190,7 @@ pub struct Pull {
     hold_until: Option<Time>,
     chunks_done: u32,
     blocks_moved: u64,
-    source_bad: u64,
-    unknown: Unknown,
+    corrupt: CorruptBlocks,
     agreement: Agreement,
     signer: Option<Arc<Signer>>,
 }
@@ -223,16 +222,15 @@ impl Pull {
             hold_until: None,
             chunks_done: 0,
             blocks_moved: 0,
-            source_bad: 0,
-            unknown: Unknown::default(),
+            corrupt: CorruptBlocks::default(),
             agreement: Agreement::default(),
             signer: None,
         }
     }
 
-    /// Blocks whose data the source had lost, and which are known bad here now.
+    /// Needed blocks that were corrupt at the source. After a complete pull they are corrupt here.
     pub fn source_bad(&self) -> u64 {
-        self.source_bad
+        self.corrupt.count()
     }
 
     /// What it is for.
@@ -430,16 +428,16 @@ impl Pull {
             }
             (Remote::Data(run), ReplyBody::Read(reply)) => {
                 self.attempts.heard = true;
-                let Some((blocks, bad)) = merge::blocks_of_reply(run, &reply) else {
+                let Some(blocks) = merge::blocks_of_reply(run, &reply) else {
                     return Err(PullFailure::Protocol(
                         "read reply does not match the request",
                     ));
                 };
-                self.source_bad += bad;
+                let blocks = self.corrupt.filter(blocks, now);
                 if let Some(task) = self.tasks.get_mut(&run.range.chunk) {
                     task.reads -= 1;
                 }
-                self.apply(run.range.chunk, blocks, now, out);
+                self.apply(run.range.chunk, blocks, out);
                 Ok(())
             }
             _ => Err(PullFailure::Protocol("unexpected reply type")),

@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 use super::work::ChunkTask;
 use super::{
     LIMITS, Link, Local, PULL_APPLIES_MAX, PULL_CHUNKS_MAX, PULL_READS_MAX, Pull, PullCommand,
-    PullFailure, Remote,
+    Remote,
 };
 use crate::engine::rebuild::scheduler::{data_blocks, weight};
 use crate::store::{PullBlock, StoreRequest};
@@ -32,9 +32,9 @@ impl Pull {
             if let Some(task) = self.tasks.get_mut(&chunk) {
                 task.applies = task.applies.saturating_sub(1);
             }
-            self.apply(chunk, blocks, now, out);
+            self.apply(chunk, blocks, out);
         }
-        if !self.running() || !self.agree(out) {
+        if !self.agree(out) {
             return;
         }
         loop {
@@ -48,7 +48,7 @@ impl Pull {
         let listed = !self.source.starved() && !self.target.starved();
         let walked = self.source.head().is_none() && self.target.head().is_none();
         let applied = self.tasks.is_empty() && self.applies == 0 && self.again.is_empty();
-        if self.running() && listed && walked && applied {
+        if listed && walked && applied {
             self.confirm(out);
         }
     }
@@ -99,7 +99,6 @@ impl Pull {
             taken = true;
             if source == target {
                 self.chunks_done += 1;
-                self.unknown.forget(self.order.start.source, chunk);
             } else {
                 self.tasks.insert(
                     chunk,
@@ -130,16 +129,13 @@ impl Pull {
                     LIMITS,
                     self.order.read_blocks,
                 );
-                self.source_bad += std::mem::take(&mut task.plan.source_bad);
                 if task.plan.direct.is_empty() || self.applies >= PULL_APPLIES_MAX {
                     break;
                 }
                 let blocks = std::mem::take(&mut task.plan.direct);
-                task.applies += 1;
-                self.apply(chunk, blocks, now, out);
-            }
-            if !self.running() {
-                return false;
+                let blocks = self.corrupt.filter(blocks, now);
+                task.applies += usize::from(!blocks.is_empty());
+                self.apply(chunk, blocks, out);
             }
             self.ask_for_entries(chunk, &mut task, now, out);
             if task.may_read() {
@@ -147,7 +143,6 @@ impl Pull {
             }
             if task.done() {
                 self.chunks_done += 1;
-                self.unknown.forget(self.order.start.source, chunk);
                 finished = true;
             } else {
                 self.tasks.insert(chunk, task);
@@ -161,15 +156,10 @@ impl Pull {
         &mut self,
         chunk: ChunkIndex,
         blocks: Vec<PullBlock>,
-        now: Time,
         out: &mut Vec<PullCommand>,
     ) {
-        if blocks.is_empty() || !self.running() {
+        if blocks.is_empty() {
             return;
-        }
-        let source = self.order.start.source;
-        if !self.unknown.allows(source, chunk, &blocks, now) {
-            return self.fail(PullFailure::Unknown, out);
         }
         self.applies += weight(data_blocks(&blocks));
         if let Some(task) = self.tasks.get_mut(&chunk) {

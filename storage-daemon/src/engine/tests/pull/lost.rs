@@ -25,27 +25,48 @@ fn outcome(pair: &mut Pair) -> (PullState, BlockState) {
 }
 
 #[test]
-fn what_is_rotten_at_the_source_is_known_to_be_bad_at_the_target() {
+fn an_intact_local_block_of_the_same_version_is_kept() {
     let mut pair = rotten(Version::new(4, 1));
-    // The target's own copy of that version is as good as any.
-    let kept = (PullState::Complete, BlockState::Data);
-    assert_eq!(outcome(&mut pair), kept);
-    let mut pair = rotten(Version::new(4, 2));
-    let lost = (PullState::Complete, BlockState::Bad);
-    assert_eq!(outcome(&mut pair), lost);
-    assert_eq!(Pair::contents(&pair.target).len(), 2);
+    assert_eq!(outcome(&mut pair), (PullState::Complete, BlockState::Data));
 }
 
-/// Else a volume with one good copy would never have another one again.
+/// Otherwise a volume with one replica left would never get another.
 #[test]
-fn what_the_source_does_not_know_for_a_minute_is_lost() {
-    let mut pair = rotten(Version::ZERO);
-    for seconds in [0, 30, 29] {
-        pair.target.now = pair.target.now.after(Duration::from_secs(seconds));
-        let kept = (PullState::Failed, BlockState::Data);
-        assert_eq!(outcome(&mut pair), kept);
+fn a_block_that_the_only_source_cannot_read_for_a_minute_is_lost() {
+    for version in [Version::ZERO, Version::new(4, 2)] {
+        let mut pair = rotten(version);
+        for seconds in [0, 30, 29] {
+            pair.pass(Duration::from_secs(seconds));
+            assert_eq!(outcome(&mut pair), (PullState::Failed, BlockState::Data));
+        }
+        pair.pass(Duration::from_secs(1));
+        assert_eq!(outcome(&mut pair), (PullState::Complete, BlockState::Bad));
     }
-    pair.target.now = pair.target.now.after(Duration::from_secs(1));
-    let lost = (PullState::Complete, BlockState::Bad);
-    assert_eq!(outcome(&mut pair), lost);
+}
+
+#[test]
+fn a_pull_that_skips_a_block_copies_the_rest() {
+    let mut pair = rotten(Version::new(4, 2));
+    pair.source
+        .store()
+        .put(VOLUME, at(50, 0, 0), Version::new(4, 3), 2);
+    assert_eq!(outcome(&mut pair), (PullState::Failed, BlockState::Data));
+    assert_eq!(Pair::contents(&pair.target).len(), 3);
+}
+
+#[test]
+fn no_block_is_lost_while_another_source_fails_to_answer() {
+    let mut pair = rotten(Version::new(4, 2));
+    for _ in 0..3 {
+        assert_eq!(outcome(&mut pair), (PullState::Failed, BlockState::Data));
+        pair.start_by(PullStart {
+            source: DiskId([9; 16]),
+            ..pair.order()
+        });
+        assert_eq!(pair.progress().state, PullState::Failed);
+        pair.pass(Duration::from_secs(60));
+    }
+    // The other source was excluded. The minute does not start again.
+    assert_eq!(outcome(&mut pair), (PullState::Failed, BlockState::Data));
+    assert_eq!(outcome(&mut pair), (PullState::Complete, BlockState::Bad));
 }
