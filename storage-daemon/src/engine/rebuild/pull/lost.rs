@@ -4,7 +4,6 @@
 //! Invariant: a pull skips them and fails at its end, until every source has been tried and
 //! [`PATIENCE`] has passed. A skipped block still differs, so the next pull requests it again.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ashlar_platform::clock::Time;
@@ -26,8 +25,8 @@ pub(super) struct CorruptBlocks {
     are_lost: bool,
     /// When the first was found since the last complete pull.
     since: Option<Time>,
-    /// The blocks that each source's last pull skipped. Any other failure empties this.
-    skipped: BTreeMap<DiskId, u64>,
+    /// The blocks that each pull of the last round skipped, in order. Any other failure empties this.
+    skipped: Vec<(DiskId, u64)>,
 }
 
 impl CorruptBlocks {
@@ -78,9 +77,19 @@ impl Pull {
         corrupt.skipped = earlier.corrupt.skipped.clone();
         corrupt
             .skipped
-            .insert(previous.source, earlier.corrupt.count);
+            .push((previous.source, earlier.corrupt.count));
         // The primary names the sources in turn, so one that returns has completed a round.
-        let is_best = corrupt.skipped.get(&own.source) == corrupt.skipped.values().min();
+        let Some(at) = corrupt
+            .skipped
+            .iter()
+            .position(|(disk, _)| *disk == own.source)
+        else {
+            return;
+        };
+        let (_, own_count) = corrupt.skipped[at];
+        // Earlier sources missed their turn, so they are no longer in sync.
+        corrupt.skipped.drain(..=at);
+        let is_best = corrupt.skipped.iter().all(|(_, count)| own_count <= *count);
         let has_lasted = |since| self.answered_at.since(since) >= PATIENCE;
         corrupt.are_lost = is_best && corrupt.since.is_some_and(has_lasted);
     }

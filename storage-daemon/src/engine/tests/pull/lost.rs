@@ -41,6 +41,7 @@ fn a_block_that_the_only_source_cannot_read_for_a_minute_is_lost() {
         }
         pair.pass(Duration::from_secs(1));
         assert_eq!(outcome(&mut pair), (PullState::Complete, BlockState::Bad));
+        assert_eq!(Pair::contents(&pair.target).len(), 2);
     }
 }
 
@@ -69,4 +70,26 @@ fn no_block_is_lost_while_another_source_fails_to_answer() {
     // The other source was excluded. The minute does not start again.
     assert_eq!(outcome(&mut pair), (PullState::Failed, BlockState::Data));
     assert_eq!(outcome(&mut pair), (PullState::Complete, BlockState::Bad));
+}
+
+#[test]
+fn a_better_source_that_has_left_does_not_stop_the_rebuild() {
+    let mut pair = rotten(Version::new(4, 2));
+    assert_eq!(outcome(&mut pair), (PullState::Failed, BlockState::Data));
+    // The remaining source has a second corrupt block.
+    let mut worse = FakeStore::new(9);
+    worse.replicas = pair.source.store().replicas.clone();
+    worse.blocks = pair.source.store().blocks.clone();
+    let corrupt = worse.blocks[&(VOLUME, at(0, 0, 1))].clone();
+    worse.blocks.insert((VOLUME, at(0, 0, 2)), corrupt);
+    pair.source = Rig::with(worse);
+    pair.pass(Duration::from_secs(60));
+    for state in [PullState::Failed, PullState::Complete] {
+        pair.start_by(PullStart {
+            source: DiskId([9; 16]),
+            source_incarnation: Incarnation(900),
+            ..pair.order()
+        });
+        assert_eq!(pair.progress().state, state);
+    }
 }
