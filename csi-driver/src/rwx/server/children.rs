@@ -10,13 +10,12 @@ use tokio::process::{Child, Command};
 
 use crate::error::{Error, Result};
 
-/// Time for a program to be ready.
-const READY_TIMEOUT: Duration = Duration::from_secs(10);
-/// For one that looks through what clients left on the volume before it listens.
-const LISTEN_TIMEOUT: Duration = Duration::from_secs(60);
-/// Pause between two looks.
+/// Limit for each startup step. It only ends a hang: on an overloaded node, a restarted server
+/// would be just as slow.
+pub const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// Shortest interval between readiness checks. It grows, so that polling does not starve the child.
 const LOOK_PAUSE: Duration = Duration::from_millis(10);
-/// Likewise, for programs that never end by themselves.
+/// Interval between checks for an exited child.
 const WATCH_PAUSE: Duration = Duration::from_millis(500);
 
 /// Running programs.
@@ -56,14 +55,14 @@ impl Children {
 
     /// Waits until the program that was started last has a file open whose name ends with `file`: then it listens there.
     pub async fn wait_open(&mut self, file: &str) -> Result<()> {
-        self.wait_until(READY_TIMEOUT, file, |id| has_open(id, file))
+        self.wait_until(START_TIMEOUT, file, |id| has_open(id, file))
             .await
     }
 
     /// Waits until the program that was started last listens at a TCP port: before that its clients would be refused.
     pub async fn wait_listening(&mut self, port: u16) -> Result<()> {
         let what = format!("port {port}");
-        self.wait_until(LISTEN_TIMEOUT, &what, |_| is_listening(port))
+        self.wait_until(START_TIMEOUT, &what, |_| is_listening(port))
             .await
     }
 
@@ -78,18 +77,22 @@ impl Children {
             return Err(Error::Internal("no child process is running"));
         };
         loop {
+            let waited = begun.elapsed();
             if child.id().is_some_and(&is_ready) {
                 return Ok(());
             }
             let ended = child
                 .try_wait()
                 .map_err(|e| Error::system(format!("check the status of {program}"), e))?;
-            if ended.is_some() || begun.elapsed() > limit {
+            if let Some(status) = ended {
+                return Err(Error::Precondition(Ended { program, status }.to_string()));
+            }
+            if waited > limit {
                 return Err(Error::Precondition(format!(
                     "{program} did not open {what} within {limit:?}; see its output above"
                 )));
             }
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep((waited / 8).clamp(LOOK_PAUSE, WATCH_PAUSE)).await;
         }
     }
 
@@ -155,6 +158,19 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_slow_program_is_waited_for_and_a_hung_one_is_not() {
+        let file = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+        let path = file.to_str().unwrap();
+        let mut children = Children::default();
+        let script = format!("sleep 11; exec 5<{path}; exec sleep 1000");
+        children.start("sh", &["-c", &script]).unwrap();
+        children.wait_open(path).await.unwrap();
+        let hung = children.wait_until(LOOK_PAUSE, "a file", |_| false).await;
+        let error = hung.unwrap_err().to_string();
+        assert!(error.contains("did not open a file within"), "{error}");
+    }
+
+    #[tokio::test]
     async fn a_program_is_ready_when_it_has_its_file_open() {
         // Closed, because a child has its parent's files until its exec has finished.
         let file = tempfile::NamedTempFile::new().unwrap().into_temp_path();
@@ -165,7 +181,8 @@ mod tests {
         children.wait_open(path).await.unwrap();
         children.kill().await;
         children.start("sh", &["-c", "exit 3"]).unwrap();
-        assert!(children.wait_open(path).await.is_err());
+        let error = children.wait_open(path).await.unwrap_err();
+        assert!(error.to_string().contains("exit status: 3"), "{error}");
         let ended = children.ended().await;
         assert!(ended.to_string().contains("exit status: 3"), "{ended}");
     }

@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use rustix::mount::MountFlags;
 
 use super::CLIENT_LEASE;
-use super::children::{Children, Ended};
+use super::children::{Children, Ended, START_TIMEOUT};
 use crate::error::{Error, Result};
 use crate::mounter::nfs::NFS_PORT;
 use crate::mounter::share_layout::Layout;
@@ -32,8 +32,6 @@ const THREADS: &str = "8";
 const VERSIONS: &str = "-2 -3 +4 -4.0 +4.1 +4.2\n";
 /// `fsid=0`: the root, with handles that are the same on every node. `insecure`: clients need no privileged port, of which a node has few.
 const EXPORT: &str = "rw,sync,no_subtree_check,no_root_squash,insecure,fsid=0";
-/// Time for a program that does one thing.
-const PROGRAM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for nfsd's threads to end. They end at once, unless one waits for the device.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -103,7 +101,7 @@ impl Kernel {
         let storage = storage.to_string_lossy();
         self.children.start("nfsdcld", &["-F", "-s", &storage])?;
         let export = format!("*:{}", layout.files.display());
-        run_ok("exportfs", &["-i", "-o", EXPORT, &export], PROGRAM_TIMEOUT).await?;
+        run_ok("exportfs", &["-i", "-o", EXPORT, &export], START_TIMEOUT).await?;
         self.children.wait_open("inotify").await?;
         blocking(move || {
             control("nfsv4gracetime", &format!("{}\n", grace.as_secs()))?;

@@ -135,7 +135,7 @@ impl World {
         let server = self.launch(number, how);
         let generation = self.generation;
         // Seen from here: whoever asked in the node would take the time of its only processor from the server.
-        wait_until("serving the RWX file system", MINUTE, || {
+        wait_until("serving the RWX file system", 5 * MINUTE, || {
             let log = self.share_log(number);
             let (status, output) = self.node(number).attach.peek(server);
             assert_eq!(status, None, "{output}\n{log}");
