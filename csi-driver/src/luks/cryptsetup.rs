@@ -12,8 +12,9 @@ use crate::error::{Error, Result};
 use crate::mounter::{Finished, run_with};
 
 const PROGRAM: &str = "cryptsetup";
-/// Enough for argon2id on a busy machine, and for a device that answers slowly.
-const LIMIT: Duration = Duration::from_secs(60);
+/// Only ends a hang. A call may derive two argon2id keys on an overloaded node, or queue behind the
+/// unlocks of all other volumes ([`ONE_AT_A_TIME`]).
+const LIMIT: Duration = Duration::from_secs(300);
 /// Where the data of a volume begin.
 pub const HEADER_BYTES: u64 = crate::params::storage_class::LUKS_HEADER_BYTES;
 
