@@ -21,7 +21,9 @@ pub const KERNEL: &str = "/usr/bin/linux.uml";
 /// The host's address on the nodes' bridge.
 pub const HOST_ADDRESS: &str = "10.77.0.1";
 /// Programs that nodes need on the host.
-pub const PROGRAMS: &[&str] = &[KERNEL, "busybox", "ip", "insmod", "unshare", "nsenter"];
+pub const PROGRAMS: &[&str] = &[
+    KERNEL, "busybox", "ip", "insmod", "unshare", "nsenter", "pgrep",
+];
 
 /// The emulator for [`Kernel::Debian`].
 const QEMU: &str = "qemu-system-x86_64";
@@ -288,7 +290,19 @@ impl Node {
             }
             ready.exists().then_some(())
         });
+        node.raise_cpu_share();
         node
+    }
+
+    /// With autogroup scheduling, a whole node would get as much CPU as a single daemon, and
+    /// its programs would run into their time-outs. This triples its share.
+    fn raise_cpu_share(&self) {
+        // The kernel is the child of `unshare`, and user-mode Linux starts its own session.
+        let kernel = run_ok("pgrep", &["-P", &self.child.id().to_string()]);
+        let group = PathBuf::from(format!("/proc/{}/autogroup", kernel.trim()));
+        if let Err(error) = std::fs::write(&group, "-5") {
+            println!("the node keeps its CPU share: {}: {error}", group.display());
+        }
     }
 
     fn console(&self) -> String {
