@@ -315,10 +315,14 @@ fn press(cluster: &Cluster, address: &str, keys: &[&str]) -> String {
     let script = std::fs::read_to_string(sources.join("script.js")).unwrap();
     let (before, after) = (
         "window.fetch = async (path) => ({ ok: true, json: async () => answers[path.split('?')[0]] });",
-        "keys.forEach((key, at) => setTimeout(() => {
+        // Each key waits for the view that the previous one selected, because `hashchange` can be late.
+        "const typist = setInterval(() => {
+           if ($('view').dataset.name !== current()) return;
+           const key = keys.shift();
+           if (!key) return clearInterval(typist);
            document.activeElement.dispatchEvent(new KeyboardEvent('keydown', { key, bubbles: true }));
            document.body.dataset.focused = document.activeElement.id;
-         }, 500 * (at + 1)));",
+         }, 10);",
     );
     let keys = json!(keys);
     let script =
