@@ -4,8 +4,9 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, bail};
 use ashlar_platform::grpc::Security;
+use ashlar_platform::input::labels::Labels;
 use ashlar_platform::telemetry::Telemetry;
 use clap::{Parser, ValueEnum};
 use csi_driver::identity;
@@ -50,8 +51,8 @@ struct Arguments {
     max_volumes_per_node: i64,
     /// Add a node label, such as `topology.kubernetes.io/zone=a` (repeatable). Empty values are
     /// ignored.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
-    topology_label: Vec<(String, String)>,
+    #[arg(long, value_name = "KEY=VALUE", value_parser = Labels::parse)]
+    topology_label: Vec<Labels>,
     #[command(flatten)]
     kubernetes: KubernetesArguments,
     /// Serve /metrics, /healthz and /readyz on this address.
@@ -133,13 +134,6 @@ enum Mode {
     All,
 }
 
-fn label(text: &str) -> anyhow::Result<(String, String)> {
-    match text.split_once('=') {
-        Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err(anyhow!("{text:?} is not of the form KEY=VALUE")),
-    }
-}
-
 fn options(arguments: Arguments) -> anyhow::Result<Options> {
     let node = match arguments.mode {
         Mode::Controller => None,
@@ -147,11 +141,8 @@ fn options(arguments: Arguments) -> anyhow::Result<Options> {
             let Some(name) = arguments.node.filter(|n| !n.is_empty()) else {
                 bail!("--node NAME is required in this mode: set it to the Kubernetes node name");
             };
-            let labels: HashMap<String, String> = arguments
-                .topology_label
-                .into_iter()
-                .filter(|(_, value)| !value.is_empty())
-                .collect();
+            let mut labels: HashMap<String, String> = Labels::collect(&arguments.topology_label);
+            labels.retain(|_, value| !value.is_empty());
             Some(NodeConfig {
                 options: NodeOptions {
                     name,

@@ -1,6 +1,6 @@
 //! Operating system and network layer: the io_uring reactor, aligned buffers, disks and kernel
 //! wrappers (`os`); their deterministic counterparts (`sim`); and the control-plane plumbing that
-//! all binaries share (`identity`, `grpc`, `http`, `observe`, `telemetry`).
+//! all binaries share (`identity`, `grpc`, `http`, `observe`, `telemetry`, `input`, `terminal`).
 //!
 //! Architecture invariant: on the data path, no other crate opens files or sockets, reads the clock
 //! or draws random numbers. Engines receive time as [`os::clock::Time`] and request I/O with
@@ -20,6 +20,7 @@ pub mod grpc;
 pub mod http;
 #[cfg(feature = "identity")]
 pub mod identity;
+pub mod input;
 pub mod mutants;
 #[cfg(feature = "observe")]
 pub mod observe;
@@ -29,6 +30,7 @@ pub mod sim;
 pub mod sizing;
 #[cfg(feature = "telemetry")]
 pub mod telemetry;
+pub mod terminal;
 pub mod testing;
 pub mod ublk;
 

@@ -7,6 +7,7 @@ use std::io::Read as _;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
+use ashlar_platform::terminal;
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::node::AttachmentState;
 use base64::Engine as _;
@@ -99,8 +100,10 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
             None => Err(anyhow::anyhow!("invalid volume handle")),
         };
         match rotated {
-            Ok(Rotated::Changed) => println!("{volume}: has a new key"),
-            Ok(Rotated::AsItWas) => println!("{volume}: has the secret's passphrase already"),
+            Ok(Rotated::Changed) => terminal::print(&format!("{volume}: has a new key"))?,
+            Ok(Rotated::AsItWas) => {
+                terminal::print(&format!("{volume}: has the secret's passphrase already"))?
+            }
             Err(error) => {
                 failed += 1;
                 eprintln!("{volume}: {error:#}");

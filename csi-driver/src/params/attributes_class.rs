@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use ashlar_platform::input::size::Convention;
 use ashlar_proto::limits::{BURST_SECONDS_MAX, Limits};
 use ashlar_proto::placement::Placement;
 use ashlar_proto::rpc::metadata as pb;
@@ -29,21 +30,6 @@ const BURST_SECONDS: &str = "burstSeconds";
 
 /// Most replicas.
 const REPLICAS_MAX: u32 = 5;
-/// Suffixes of quantities in Kubernetes, and the same with a B.
-const UNITS: [(&str, u64); 12] = [
-    ("", 1),
-    ("k", 1_000),
-    ("M", 1_000_000),
-    ("G", 1_000_000_000),
-    ("Ki", 1 << 10),
-    ("Mi", 1 << 20),
-    ("Gi", 1 << 30),
-    ("Ti", 1 << 40),
-    ("KiB", 1 << 10),
-    ("MiB", 1 << 20),
-    ("GiB", 1 << 30),
-    ("TiB", 1 << 40),
-];
 
 /// Parsed; `None`: not named. Of limits 0 is none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -216,9 +202,11 @@ fn digits(text: &str) -> Option<u64> {
 }
 
 fn quantity(text: &str) -> Option<u64> {
-    let unit = text.trim_start_matches(|c: char| c.is_ascii_digit());
-    let (_, factor) = UNITS.iter().find(|(name, _)| *name == unit)?;
-    digits(&text[..text.len() - unit.len()])?.checked_mul(*factor)
+    let rate = Convention::Kubernetes.rate(text).ok()?;
+    if let Some(warning) = rate.warning {
+        tracing::warn!("ambiguous bandwidth in a class: {warning}");
+    }
+    Some(rate.bytes)
 }
 
 #[cfg(test)]
@@ -240,7 +228,7 @@ mod tests {
             ("placement", "local"),
             ("readIops", "1000"),
             ("writeIops", "none"),
-            ("readBandwidth", "100Mi"),
+            ("readBandwidth", "100MiB/s"),
             ("writeBandwidth", "5M"),
             ("burstSeconds", "10"),
         ])
@@ -286,7 +274,7 @@ mod tests {
             ("replicas", "6", "1 to 5"),
             ("readIops", "+1", "a number, none"),
             ("readIops", "1k", "a number, none"),
-            ("writeBandwidth", "1.5Gi", "as in 100Mi"),
+            ("writeBandwidth", "100m", "as in 100Mi"),
             ("writeBandwidth", "Mi", "as in 100Mi"),
             ("writeBandwidth", "99999999999Ti", "as in 100Mi"),
             ("burstSeconds", "0", "1 to 3600"),

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use ashlar_platform::terminal;
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::node as pb;
 use ashlar_proto::rpc::node::node_attach_client::NodeAttachClient;
@@ -149,14 +150,14 @@ pub async fn run(command: Command) -> anyhow::Result<()> {
             let response = connect(&common).await?.attach(request).await;
             let made = answer(response.map_err(super::explain_attach_error))?;
             if common.output == Output::Table {
-                println!("{}", made.device);
+                terminal::print(&made.device)?;
                 match made.has_data {
-                    Some(true) => println!("holds data"),
-                    Some(false) => println!("never written, or fully trimmed"),
+                    Some(true) => terminal::print("holds data")?,
+                    Some(false) => terminal::print("never written, or fully trimmed")?,
                     None => {}
                 }
             } else {
-                println!("{}", serde_json::to_string_pretty(&json(&made))?);
+                terminal::print(&serde_json::to_string_pretty(&json(&made))?)?;
             }
         }
         Command::Detach {
@@ -172,7 +173,7 @@ pub async fn run(command: Command) -> anyhow::Result<()> {
             };
             answer(connect(&common).await?.detach(request).await)?;
             if common.output == Output::Json {
-                println!("{{}}");
+                terminal::print("{}")?;
             }
         }
         Command::List { common } => {
@@ -273,7 +274,7 @@ fn json(a: &pb::Attachment) -> serde_json::Value {
 fn show(all: &[pb::Attachment], others: &[pb::OtherDevice], output: Output) -> anyhow::Result<()> {
     if output == Output::Json {
         let rows: Vec<_> = all.iter().map(json).collect();
-        println!("{}", serde_json::to_string_pretty(&rows)?);
+        terminal::print(&serde_json::to_string_pretty(&rows)?)?;
         return Ok(());
     }
     let mut table = comfy_table::Table::new();
@@ -297,12 +298,12 @@ fn show(all: &[pb::Attachment], others: &[pb::OtherDevice], output: Output) -> a
             a.detail.clone(),
         ]);
     }
-    println!("{table}");
+    terminal::print(&table.to_string())?;
     for other in others {
-        println!(
+        terminal::print(&format!(
             "not attached by this service: {} (backend {:?})",
             other.device, other.backend
-        );
+        ))?;
     }
     Ok(())
 }

@@ -183,7 +183,7 @@ fn key(directory: &Path) -> Result<PrivateKeyDer<'static>, LoadError> {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, LoadError> {
-    std::fs::read(path).map_err(|source| LoadError::Read {
+    crate::input::file::read_config(path).map_err(|source| LoadError::Read {
         path: path.to_owned(),
         source,
     })

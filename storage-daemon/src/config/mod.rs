@@ -53,10 +53,7 @@ pub enum DiscardPolicy {
 
 /// A label, `key=value`.
 pub fn parse_label(text: &str) -> Result<(String, String), String> {
-    match text.split_once('=') {
-        Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err(format!("{text:?} is not KEY=VALUE")),
-    }
+    ashlar_platform::input::labels::pair(text)
 }
 
 /// Settings of `serve`.

@@ -9,6 +9,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, anyhow};
 use ashlar_platform::grpc::Security;
+use ashlar_platform::input::duration;
 use ashlar_platform::telemetry::Telemetry;
 use ashlar_proto::ids::VolumeId;
 use clap::Parser;
@@ -76,7 +77,7 @@ pub struct Arguments {
     pub state: PathBuf,
     /// Wait this long for the previous server's clients to reclaim their locks. The wait ends when all
     /// have. Behind a Kubernetes Service, add the time that an endpoint takes to reach every node.
-    #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u64).range(10..=180))]
+    #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = duration::seconds_between::<10, 180>)]
     pub grace_seconds: u64,
     /// Check that the server at --listen is serving, and fail if not. Used by the pod's probes.
     #[arg(long)]

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use ashlar_platform::grpc::Security;
+use ashlar_platform::input::duration;
 use clap::Args;
 use nbd_client::node;
 use nbd_client::node::restart::standby::{self, StatusFile};
@@ -63,8 +64,8 @@ pub(super) struct NodeArgs {
     /// disabled.
     #[arg(long, value_name = "IP", env = "ASHLAR_SHARE_IP")]
     share_ip: Option<IpAddr>,
-    /// Allow this many seconds for a volume to close cleanly.
-    #[arg(long, default_value_t = 10)]
+    /// Allow this long for a volume to close cleanly.
+    #[arg(long, value_name = "DURATION", default_value_t = 10, value_parser = duration::timeout_seconds)]
     close_timeout: u64,
 }
 

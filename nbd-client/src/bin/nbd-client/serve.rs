@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use ashlar_platform::grpc::Security;
+use ashlar_platform::input::duration;
 use ashlar_proto::access::Role;
 use ashlar_proto::ids::ClientId;
 use clap::{Args, ValueEnum};
@@ -75,8 +76,8 @@ pub(super) struct ServeArgs {
     /// Serve metrics, health and readiness over HTTP on this address: /metrics, /healthz, /readyz.
     #[arg(long, value_name = "IP:PORT")]
     metrics: Option<SocketAddr>,
-    /// Allow this many seconds for a clean shutdown after SIGTERM.
-    #[arg(long, default_value_t = 10)]
+    /// Allow this long for a clean shutdown after SIGTERM.
+    #[arg(long, value_name = "DURATION", default_value_t = 10, value_parser = duration::timeout_seconds)]
     close_timeout: u64,
 }
 

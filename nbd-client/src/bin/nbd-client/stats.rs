@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
+use ashlar_platform::terminal;
 use clap::Args;
 use nbd_client::client::stats;
 
@@ -23,6 +24,6 @@ pub(super) fn run_stats(options: &StatsArgs) -> anyhow::Result<ExitCode> {
     let statistics = runtime()?
         .block_on(stats::ask(&options.socket, options.reset))
         .with_context(|| format!("cannot query {}", options.socket.display()))?;
-    println!("{}", serde_json::to_string_pretty(&statistics)?);
+    terminal::print(&serde_json::to_string_pretty(&statistics)?)?;
     Ok(ExitCode::SUCCESS)
 }

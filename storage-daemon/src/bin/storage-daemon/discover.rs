@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::Context as _;
+use ashlar_platform::terminal;
 use clap::Args;
 use storage_daemon::discover::{self, Outcome, Selector};
 
@@ -30,18 +31,18 @@ pub(super) fn discover_disks(arguments: &Discover) -> anyhow::Result<()> {
     let (mut list, mut skipped) = (String::new(), String::new());
     for (path, outcome) in &found {
         let line = format!("{}: {outcome}\n", path.display());
-        print!("{line}");
+        terminal::write(line.as_bytes())?;
         if outcome.is_served() {
             list += &format!("{}\n", path.display());
         } else if matches!(outcome, Outcome::Skipped(_)) {
             skipped += &line;
         }
     }
-    println!(
+    terminal::print(&format!(
         "{} disks to serve, {} skipped",
         list.lines().count(),
         skipped.lines().count()
-    );
+    ))?;
     if let Some(log) = &arguments.skipped_log
         && let Err(error) = std::fs::write(log, skipped)
     {

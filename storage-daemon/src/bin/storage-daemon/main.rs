@@ -2,7 +2,6 @@
 
 mod discover;
 mod serve;
-mod size;
 mod tools;
 
 use std::path::PathBuf;

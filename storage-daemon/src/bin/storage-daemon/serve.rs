@@ -8,20 +8,20 @@ use std::time::Duration;
 use anyhow::Context as _;
 use ashlar_platform::grpc::{GuardLayer, Incoming, Security};
 use ashlar_platform::identity::Identity;
+use ashlar_platform::input::labels::Labels;
+use ashlar_platform::input::{duration, file, size};
 use ashlar_platform::observe::Observer;
 use ashlar_platform::sizing::{self, Resources};
 use ashlar_proto::access::Role;
 use ashlar_proto::rpc::daemon::storage_daemon_server::StorageDaemonServer;
 use clap::Args;
 use nbd_client::client::Members;
-use storage_daemon::config::{DataListen, DiscardPolicy, NodeFile, ServeConfig, parse_label};
+use storage_daemon::config::{DataListen, DiscardPolicy, NodeFile, ServeConfig};
 use storage_daemon::control::{AdminService, OfflineRebuilder, observe, register_and_report};
 use storage_daemon::daemon::Daemon;
 use storage_daemon::{metrics, readiness};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
-
-use crate::size::parse_size;
 
 /// Threads of the control plane; the disks have their own.
 const CONTROL_THREADS: usize = 1;
@@ -44,9 +44,9 @@ pub(super) struct Serve {
     /// Register this node under this name, which must be unique in the cluster.
     #[arg(long)]
     node_name: String,
-    /// Add a node label, `KEY=VALUE`, such as topology.kubernetes.io/zone=a. May be repeated.
-    #[arg(long = "label", value_parser = parse_label)]
-    labels: Vec<(String, String)>,
+    /// Add node labels, `KEY=VALUE,...`, such as topology.kubernetes.io/zone=a. May be repeated.
+    #[arg(long = "label", value_parser = Labels::parse)]
+    labels: Vec<Labels>,
     /// Set the label topology.kubernetes.io/zone, unless the value is empty.
     #[arg(long)]
     zone: Option<String>,
@@ -92,8 +92,8 @@ pub(super) struct Serve {
     /// Choose when to discard freed space (TRIM or UNMAP on devices, holes in files).
     #[arg(long, value_enum, default_value_t)]
     discard: DiscardPolicy,
-    /// Limit the total rebuild traffic to each disk, per second, such as 100MiB. 0 means unlimited.
-    #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "0")]
+    /// Limit the total rebuild traffic to each disk, such as 100MiB/s. 0 means unlimited.
+    #[arg(long, value_name = "SIZE", value_parser = size::rate_argument, default_value = "0")]
     rebuild_bandwidth: u64,
 }
 
@@ -102,11 +102,12 @@ struct Readiness {
     /// Answer `storage-daemon ready` on this unix socket.
     #[arg(long, value_name = "PATH", env = "ASHLAR_READY_SOCKET")]
     ready_socket: Option<PathBuf>,
-    /// Report ready after this many seconds without progress on replicas of closed volumes, or on
+    /// Report ready after this long without progress on replicas of closed volumes, or on
     /// unserved disks without replicas. Rebuilds are awaited without a limit.
     #[arg(
         long,
-        value_name = "SECONDS",
+        value_name = "DURATION",
+        value_parser = duration::seconds,
         env = "ASHLAR_RESYNC_WAIT",
         default_value_t = 600
     )]
@@ -120,8 +121,9 @@ pub(super) fn serve(mut arguments: Serve) -> anyhow::Result<()> {
     if let Some(list) = &arguments.disk_list {
         arguments.disks.extend(read_disk_list(list)?);
     }
+    let mut labels: Vec<_> = Labels::collect(&arguments.labels);
     if let Some(zone) = arguments.zone.filter(|zone| !zone.is_empty()) {
-        arguments.labels.push((ZONE_LABEL.to_owned(), zone));
+        labels.push((ZONE_LABEL.to_owned(), zone));
     }
     let mut disks = Vec::with_capacity(arguments.disks.len());
     for disk in arguments.disks {
@@ -148,7 +150,7 @@ pub(super) fn serve(mut arguments: Serve) -> anyhow::Result<()> {
     let config = ServeConfig {
         metadata: arguments.metadata,
         node_name: arguments.node_name,
-        labels: arguments.labels.into_iter().collect(),
+        labels: labels.into_iter().collect(),
         data_dir: arguments.data_dir,
         admin_listen: arguments.admin_listen,
         data_listen: arguments.data_listen,
@@ -269,7 +271,7 @@ async fn run(
 }
 
 fn read_disk_list(path: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    let list = std::fs::read_to_string(path)
+    let list = file::read_config_text(path)
         .with_context(|| format!("cannot read --disk-list {}", path.display()))?;
     Ok(list
         .lines()

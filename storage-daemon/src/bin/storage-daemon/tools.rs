@@ -1,29 +1,28 @@
 //! The offline subcommands: `format`, `inspect`, `check` and `replicas`.
 
-use std::io::Write as _;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
+use ashlar_platform::input::size;
+use ashlar_platform::terminal;
 use ashlar_proto::replica_list;
 use clap::{Args, ValueEnum};
 use storage_daemon::disk_file;
 use storage_daemon::tools::{self, check, inspect};
-
-use crate::size::parse_size;
 
 #[derive(Args)]
 pub(super) struct Format {
     /// Use this file or block device.
     disk: PathBuf,
     /// Create or grow the file to this size, in bytes or with KiB, MiB, GiB or TiB.
-    #[arg(long, value_parser = parse_size)]
+    #[arg(long, value_parser = size::argument)]
     size: Option<u64>,
     /// Format even if the disk is not blank, destroying its data.
     #[arg(long)]
     force: bool,
     /// Set the write-ahead log size: at least 4 MiB, and 8 KiB per replica slot. The default
     /// depends on the disk size.
-    #[arg(long, value_parser = parse_size)]
+    #[arg(long, value_parser = size::argument)]
     log_size: Option<u64>,
     /// Reserve this many replica slots. The default depends on the disk size.
     #[arg(long)]
@@ -77,38 +76,31 @@ pub(super) fn format(arguments: &Format) -> anyhow::Result<()> {
     };
     let superblock = disk_file::format(&arguments.disk, &request)?;
     let geometry = superblock.geometry;
-    println!(
+    terminal::print(&format!(
         "formatted {} as disk {}: {} MiB for data, {} MiB of write-ahead log, up to {} replicas",
         arguments.disk.display(),
         superblock.disk,
         (u64::from(geometry.page_count) * ashlar_proto::ids::PAGE_SIZE as u64) >> 20,
         geometry.log_bytes >> 20,
         geometry.slot_count,
-    );
+    ))?;
     Ok(())
 }
 
 pub(super) fn inspect_disk(arguments: &Inspect) -> anyhow::Result<()> {
     let report = inspect::inspect(&arguments.disk)?;
-    let mut out = std::io::stdout().lock();
-    if arguments.json {
-        serde_json::to_writer_pretty(&mut out, &report)?;
-        writeln!(out)?;
-    } else {
-        write!(out, "{report}")?;
+    match arguments.json {
+        true => terminal::print(&serde_json::to_string_pretty(&report)?)?,
+        false => terminal::write(report.to_string().as_bytes())?,
     }
     Ok(())
 }
 
 pub(super) fn check_disk(arguments: &Check) -> anyhow::Result<()> {
     let report = check::check(&arguments.disk, arguments.data)?;
-    let mut out = std::io::stdout().lock();
     match arguments.output {
-        Output::Json => {
-            serde_json::to_writer_pretty(&mut out, &report)?;
-            writeln!(out)?;
-        }
-        Output::Text => write!(out, "{report}")?,
+        Output::Json => terminal::print(&serde_json::to_string_pretty(&report)?)?,
+        Output::Text => terminal::write(report.to_string().as_bytes())?,
     }
     anyhow::ensure!(
         report.sound(),
@@ -127,11 +119,11 @@ pub(super) fn list_replicas(arguments: &Replicas) -> anyhow::Result<()> {
     let to = arguments.to.display();
     std::fs::write(&arguments.to, replica_list::encode(&list))
         .with_context(|| format!("cannot write {to}"))?;
-    println!(
+    terminal::print(&format!(
         "{}: {} replicas, listed in {to}; next, run `ashlar metadata recover --from-disks \
          --replicas {to}`",
         arguments.disk.display(),
         list.replicas.len()
-    );
+    ))?;
     Ok(())
 }

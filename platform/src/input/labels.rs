@@ -1,0 +1,216 @@
+//! Labels on command lines: lists to set (`team=a,env=prod`), changes, and selectors.
+//!
+//! Values may contain commas. A comma therefore separates items only if another item follows it,
+//! and `\,` keeps such a comma in the value.
+
+use std::collections::HashMap;
+
+use crate::terminal::warn;
+
+/// The labels of one argument.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Labels(Vec<(String, String)>);
+
+impl Labels {
+    /// Parses `NAME=VALUE[,NAME=VALUE...]`. Warns on standard error about selector operators,
+    /// which have no meaning here.
+    ///
+    /// # Errors
+    /// If the first item has no name or no `=`.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let items = split(text, starts_pair);
+        let pairs: Vec<_> = items.iter().map(|i| pair(i)).collect::<Result<_, _>>()?;
+        for (name, value) in &pairs {
+            if name.ends_with('!') || value.starts_with('=') {
+                warn(&format!(
+                    "`!=` and `==` are not operators here: the label {name:?} has the value {value:?}"
+                ));
+            }
+        }
+        Ok(Self(pairs))
+    }
+
+    /// Collects the labels of a repeated argument, in order.
+    pub fn collect<C: FromIterator<(String, String)>>(arguments: &[Self]) -> C {
+        arguments.iter().flat_map(|a| a.0.clone()).collect()
+    }
+}
+
+/// The changes of one argument: labels to set, or to remove if they have no value.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Changes(Vec<(String, Option<String>)>);
+
+impl Changes {
+    /// Parses a comma-separated list of `NAME=VALUE` and `NAME-`.
+    ///
+    /// # Errors
+    /// If an item is neither.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let starts_change =
+            |part: &str| starts_pair(part) || part.strip_suffix('-').is_some_and(is_name);
+        let change = |item: &String| match item.strip_suffix('-').filter(|n| !n.contains('=')) {
+            Some("") => Err("the label name is empty".to_owned()),
+            Some(name) => Ok((name.to_owned(), None)),
+            None => pair(item).map(|(name, value)| (name, Some(value))),
+        };
+        let items = split(text, starts_change);
+        items.iter().map(change).collect::<Result<_, _>>().map(Self)
+    }
+
+    /// Returns the labels to set and the names to remove.
+    pub fn collect(arguments: &[Self]) -> (HashMap<String, String>, Vec<String>) {
+        let (mut set, mut remove) = (HashMap::new(), Vec::new());
+        for (name, value) in arguments.iter().flat_map(|a| a.0.clone()) {
+            match value {
+                Some(value) => drop(set.insert(name, value)),
+                None => remove.push(name),
+            }
+        }
+        (set, remove)
+    }
+}
+
+/// An equality-based label selector, as in `kubectl get -l`. All requirements must hold.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Selector(Vec<Requirement>);
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Requirement {
+    name: String,
+    /// `None` matches any value.
+    value: Option<String>,
+    negated: bool,
+}
+
+impl Selector {
+    /// Parses a comma-separated list of `NAME=VALUE`, `NAME==VALUE`, `NAME!=VALUE`, `NAME` and
+    /// `!NAME`. Every unescaped comma separates.
+    ///
+    /// # Errors
+    /// If an item is none of these.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let requirement = |item: &String| {
+            let (name, value, negated) = match item.split_once('=') {
+                Some((name, value)) => match name.strip_suffix('!') {
+                    Some(name) => (name, Some(value), true),
+                    None => (name, Some(value.strip_prefix('=').unwrap_or(value)), false),
+                },
+                None => (item.trim_start_matches('!'), None, item.starts_with('!')),
+            };
+            if !is_name(name.trim()) {
+                return Err(format!(
+                    "expected NAME=VALUE, NAME!=VALUE, NAME or !NAME, got {item:?}"
+                ));
+            }
+            Ok(Requirement {
+                name: name.trim().to_owned(),
+                value: value.map(|value| value.trim().to_owned()),
+                negated,
+            })
+        };
+        let items = split(text, |_| true);
+        let requirements: Result<_, _> = items.iter().map(requirement).collect();
+        requirements.map(Self)
+    }
+
+    /// Whether `labels` meets every requirement.
+    pub fn matches(&self, labels: &HashMap<String, String>) -> bool {
+        self.0.iter().all(|wanted| {
+            let found = labels.get(&wanted.name);
+            let is_equal = |found| wanted.value.as_ref().is_none_or(|value| value == found);
+            found.is_some_and(is_equal) != wanted.negated
+        })
+    }
+}
+
+/// Parses one `NAME=VALUE`.
+///
+/// # Errors
+/// If it has no name or no `=`.
+pub fn pair(text: &str) -> Result<(String, String), String> {
+    match text.split_once('=') {
+        Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
+        _ => Err(format!("expected NAME=VALUE, got {text:?}")),
+    }
+}
+
+fn is_name(text: &str) -> bool {
+    let is_valid = |c: char| c.is_alphanumeric() || "-_./".contains(c);
+    !text.is_empty() && text.chars().all(is_valid)
+}
+
+fn starts_pair(part: &str) -> bool {
+    let name = part.split_once('=').map(|(name, _)| name);
+    name.is_some_and(|name| is_name(name.trim_end_matches('!')))
+}
+
+/// Splits at each unescaped comma whose following text satisfies `starts_item`.
+fn split(text: &str, starts_item: impl Fn(&str) -> bool) -> Vec<String> {
+    let mut parts = text.split(',');
+    let mut items = Vec::new();
+    let mut item = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        if !starts_item(part.trim_start()) {
+            item = format!("{item},{part}");
+        } else if let Some(before) = item.strip_suffix('\\') {
+            item = format!("{before},{part}");
+        } else {
+            items.push(std::mem::replace(&mut item, part.trim_start().to_owned()));
+        }
+    }
+    items.push(item);
+    items
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    fn labels(text: &str) -> Vec<String> {
+        let pairs: Vec<_> = Labels::collect(&[Labels::parse(text).unwrap()]);
+        pairs.iter().map(|(n, v)| format!("{n}:{v}")).collect()
+    }
+
+    #[test]
+    fn a_comma_separates_labels_only_before_another_label() {
+        assert_eq!(labels("team=a,env=prod"), ["team:a", "env:prod"]);
+        assert_eq!(labels("team=a, x.io/env="), ["team:a", "x.io/env:"]);
+        assert_eq!(labels("zones=a,b,env=x=y"), ["zones:a,b", "env:x=y"]);
+        assert_eq!(labels(r"dn=cn=a\,ou=b"), ["dn:cn=a,ou=b"]);
+        assert_eq!(labels(r"path=c:\,"), [r"path:c:\,"]);
+        for invalid in ["", "team", "=a", "team,env=prod"] {
+            assert!(Labels::parse(invalid).is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn changes_set_and_remove() {
+        let changes = ["media=nvme,tier-", "a-,b-", "rank=a-"].map(|c| Changes::parse(c).unwrap());
+        let (set, remove) = Changes::collect(&changes);
+        let expected = [("media", "nvme"), ("rank", "a-")].map(|(n, v)| (n.into(), v.into()));
+        assert_eq!(set, expected.into());
+        assert_eq!(remove, ["tier", "a", "b"]);
+        assert!(Changes::parse("-").is_err() && Changes::parse("tier").is_err());
+    }
+
+    #[test]
+    fn selectors_match_as_in_kubectl() {
+        let labels = Labels::collect(&[Labels::parse("team=a,env=prod,zones=x,y").unwrap()]);
+        for (selector, expected) in [
+            ("team=a,env==prod", true),
+            ("team = a, env", true),
+            ("team=a,env=test", false),
+            ("env!=test,tier!=gold,!tier", true),
+            ("env!=prod", false),
+            ("!env", false),
+            (r"zones=x\,y", true),
+        ] {
+            let matches = Selector::parse(selector).unwrap().matches(&labels);
+            assert_eq!(matches, expected, "{selector}");
+        }
+        for invalid in ["", "=a", "env in (a,b)", "a=b,"] {
+            assert!(Selector::parse(invalid).is_err(), "{invalid}");
+        }
+    }
+}
