@@ -25,6 +25,14 @@ pub enum BackupError {
         /// Why not.
         reason: String,
     },
+    /// An environment variable cannot be used.
+    #[error("invalid {name}: {reason}")]
+    Variable {
+        /// The variable.
+        name: String,
+        /// What is wrong with its value.
+        reason: &'static str,
+    },
     /// There is no repository at the address.
     #[error("there is no backup repository at {0}")]
     NoRepository(String),

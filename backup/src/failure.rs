@@ -63,6 +63,7 @@ impl From<BackupError> for Failure {
         let kind = match &error {
             E::NoRepository(_) | E::NoBackup(_) => Kind::NotFound,
             E::Url { .. }
+            | E::Variable { .. }
             | E::KeyFile { .. }
             | E::KeyMissing
             | E::KeyUnused

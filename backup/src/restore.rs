@@ -8,7 +8,7 @@
 //! - Label-based schedules select the new volume as they did the original.
 //! - A failed or cancelled restore deletes its volume, unless another process has taken it over.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use ashlar_platform::random::request_id;
 use ashlar_proto::ids::{ClientId, SnapshotId, VolumeId};
@@ -22,6 +22,8 @@ use crate::{Manifest, Progress, Repository};
 
 const UNFINISHED: &str =
     "the volume is unusable until the same command completes; `ashlar volume delete` removes it";
+
+const SELECT_BY_ID: &str = "run `ashlar backup list`, and select a backup by its id";
 
 /// Label of a restored volume. Its value is the backup id.
 const LABEL: &str = "ashlar.io/restored-from";
@@ -46,6 +48,36 @@ pub struct NewVolume {
     pub size_bytes: Option<u64>,
     /// Added to the original labels, replacing those of the same name.
     pub labels: Vec<(String, String)>,
+}
+
+/// Finds the backup with the newest data of a volume, which is given by name or id.
+///
+/// # Errors
+/// If there is none, or the answer is in doubt: several volumes had the name, or an unreadable
+/// backup could be newer.
+pub async fn latest(repository: &Repository, volume: &str) -> Result<Manifest> {
+    let (mut backups, unreadable) = repository.backups().await?;
+    if let Some(error) = unreadable.first() {
+        let message = format!("cannot determine the latest backup of {volume:?}: {error}");
+        return Err(Failure::new(Kind::Conflict, message).hint(SELECT_BY_ID));
+    }
+    backups.retain(|m| m.origin.volume_name == volume || m.origin.volume_id.to_string() == volume);
+    let ids: BTreeSet<String> = backups
+        .iter()
+        .map(|m| m.origin.volume_id.to_string())
+        .collect();
+    if ids.len() > 1 {
+        let ids = Vec::from_iter(ids).join(", ");
+        let message = format!("several volumes were named {volume:?}: {ids}");
+        return Err(Failure::new(Kind::Usage, message).hint("select the volume by its id"));
+    }
+    let newest = backups
+        .into_iter()
+        .max_by_key(|m| m.origin.snapshot_unix_ms);
+    newest.ok_or_else(|| {
+        let message = format!("the repository has no backup of volume {volume:?}");
+        Failure::new(Kind::NotFound, message).hint(SELECT_BY_ID)
+    })
 }
 
 /// Restores a backup, and returns the new volume.

@@ -8,6 +8,8 @@
 use std::fmt;
 use std::path::Path;
 
+use ashlar_platform::input::file;
+
 use super::id::parse_hex;
 use crate::error::{BackupError, Result};
 
@@ -47,13 +49,7 @@ impl Secret {
             path: path.to_owned(),
             reason,
         };
-        let length = std::fs::metadata(path)
-            .map_err(|e| wrong(e.to_string()))?
-            .len();
-        if length > FILE_BYTES_MAX {
-            return Err(wrong(format!("longer than {FILE_BYTES_MAX} bytes")));
-        }
-        let content = std::fs::read(path).map_err(|e| wrong(e.to_string()))?;
+        let content = file::read(path, FILE_BYTES_MAX).map_err(|e| wrong(e.to_string()))?;
         Self::parse(&content).map_err(wrong)
     }
 
@@ -75,6 +71,23 @@ impl Secret {
             ));
         }
         Ok(Self::Passphrase(text.to_vec()))
+    }
+
+    /// The raw key, if this is one.
+    ///
+    /// Release 0.1.0 read hexadecimal digits with white space or in another encoding as a
+    /// passphrase. Such a file keeps both meanings, and the repository selects one.
+    fn raw(&self) -> Option<[u8; 32]> {
+        match self {
+            Self::Raw(raw) => Some(*raw),
+            Self::Passphrase(bytes) => {
+                // In big-endian UTF-16, `parse` removed half of the final line feed.
+                let half = bytes.len() % 2 == 1 && bytes.ends_with(&[0]);
+                let bytes = &bytes[..bytes.len() - usize::from(half)];
+                let text = String::from_utf8(file::to_utf8(bytes)).ok()?;
+                parse_hex(&text.trim().to_ascii_lowercase())
+            }
+        }
     }
 }
 
@@ -116,6 +129,10 @@ impl Keys {
     /// # Errors
     /// The stretching failed.
     pub fn create(secret: &Secret) -> Result<(KeySpec, Self)> {
+        Self::derive(&secret.raw().map_or_else(|| secret.clone(), Secret::Raw))
+    }
+
+    fn derive(secret: &Secret) -> Result<(KeySpec, Self)> {
         let (derivation, memory_kib, passes) = match secret {
             Secret::Raw(_) => ("raw", 0, 0),
             Secret::Passphrase(_) => ("argon2id", MEMORY_KIB, PASSES),
@@ -137,17 +154,14 @@ impl Keys {
     /// # Errors
     /// Another key, or parameters that nobody chose.
     pub fn open(spec: &KeySpec, secret: &Secret) -> Result<Self> {
-        let fits = match secret {
-            Secret::Raw(_) => spec.derivation == "raw",
-            Secret::Passphrase(_) => spec.derivation == "argon2id",
-        };
         let wrong = || BackupError::KeyWrong {
             expected: spec.key_id.clone(),
         };
-        if !fits {
-            return Err(wrong());
-        }
-        let master = master(spec, secret)?;
+        let master = match (spec.derivation.as_str(), secret) {
+            ("raw", _) => master(spec, &Secret::Raw(secret.raw().ok_or_else(wrong)?))?,
+            ("argon2id", Secret::Passphrase(_)) => master(spec, secret)?,
+            _ => return Err(wrong()),
+        };
         if key_id(&master) != spec.key_id {
             return Err(wrong());
         }
@@ -230,6 +244,36 @@ mod tests {
             }
         }
         assert!(Secret::parse(b"short\n").is_err());
+    }
+
+    #[test]
+    fn a_hexadecimal_key_is_the_same_however_it_was_saved() {
+        let digits = "a0".repeat(32);
+        let utf16 = |unit: fn(u16) -> [u8; 2]| {
+            let text = format!("\u{feff}{digits}\r\n");
+            text.encode_utf16().flat_map(unit).collect::<Vec<u8>>()
+        };
+        let clean = Secret::parse(digits.as_bytes()).unwrap();
+        for file in [
+            format!("{digits} \n").into_bytes(),
+            format!("\u{feff} {digits}\n\n").into_bytes(),
+            utf16(u16::to_le_bytes),
+            utf16(u16::to_be_bytes),
+        ] {
+            let saved = Secret::parse(&file).unwrap();
+            for (creator, reader) in [(&clean, &saved), (&saved, &clean)] {
+                let (spec, keys) = Keys::create(creator).unwrap();
+                assert_eq!(Keys::open(&spec, reader).unwrap().names, keys.names);
+            }
+        }
+    }
+
+    #[test]
+    fn a_repository_that_stretched_a_padded_hexadecimal_key_still_opens() {
+        let padded = Secret::parse(format!("{} \n", "a0".repeat(32)).as_bytes()).unwrap();
+        let (spec, keys) = Keys::derive(&padded).unwrap();
+        assert_eq!(spec.derivation, "argon2id");
+        assert_eq!(Keys::open(&spec, &padded).unwrap().names, keys.names);
     }
 
     #[test]

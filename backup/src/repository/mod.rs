@@ -8,6 +8,7 @@ pub mod key;
 pub mod lock;
 pub mod manifest;
 pub mod reader;
+mod s3;
 pub mod segments;
 pub mod storage;
 pub mod writer;

@@ -9,16 +9,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_platform::input::url::redact;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::path::Path;
 use object_store::{
-    ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode, PutOptions, PutPayload, aws, local,
-    prefix,
+    ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode, PutOptions, PutPayload, local,
 };
 
-use super::blocking;
+use super::{blocking, s3};
 use crate::activity;
 use crate::error::{BackupError, Damage, Result};
 
@@ -84,7 +84,7 @@ impl Storage {
                 local = Some(directory);
                 Arc::new(store.with_fsync(true))
             }
-            _ => s3(&parsed).map_err(wrong)?,
+            _ => s3::open(&parsed)?,
         };
         Ok(Self {
             directory: local,
@@ -310,22 +310,10 @@ fn entries(root: &std::path::Path, folder: &str, nothing: ErrorKind) -> io::Resu
     Ok(names)
 }
 
-fn wrong(url: &str, reason: String) -> BackupError {
+pub(super) fn wrong(url: &str, reason: String) -> BackupError {
     BackupError::Url {
-        url: shown(url),
+        url: redact(url),
         reason,
-    }
-}
-
-/// An address as it may stand in a message: without what looks like credentials.
-fn shown(url: &str) -> String {
-    match url.split_once("://") {
-        Some((scheme, place)) if scheme != "file" => {
-            let place = place.rsplit_once('@').map_or(place, |(_, place)| place);
-            let place = place.split(['?', '#']).next().unwrap_or_default();
-            format!("{scheme}://{place}")
-        }
-        _ => url.to_owned(),
     }
 }
 
@@ -337,7 +325,8 @@ pub fn parse(url: &str) -> Result<url::Url> {
     let wrong = |reason| wrong(url, reason);
     let parsed = url::Url::parse(url)
         .map_err(|e| wrong(format!("{e}; use file:///DIRECTORY or s3://BUCKET/PREFIX")))?;
-    let has_secrets = !parsed.username().is_empty() || parsed.password().is_some();
+    let has_secrets =
+        !parsed.username().is_empty() || parsed.password().is_some() || redact(url) != url;
     if has_secrets || parsed.query().is_some() || parsed.fragment().is_some() {
         return Err(wrong(
             "it must not contain credentials, a query or a fragment; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".into(),
@@ -357,26 +346,6 @@ fn is_unfinished(name: &str) -> bool {
     number.is_some_and(|n| !n.is_empty() && n.bytes().all(|b| b.is_ascii_digit()))
 }
 
-fn s3(url: &url::Url) -> std::result::Result<Arc<dyn ObjectStore>, String> {
-    // Its HTTP client needs a provider of cryptography; one that is installed already is as good.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    let bucket = url.host_str().filter(|b| !b.is_empty());
-    let bucket = bucket.ok_or("the bucket name is missing")?;
-    let endpoint = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"]
-        .iter()
-        .find_map(|name| std::env::var(name).ok().filter(|v| !v.is_empty()));
-    let mut builder = aws::AmazonS3Builder::from_env().with_bucket_name(bucket);
-    if let Some(endpoint) = endpoint {
-        // Who names an address without TLS means it.
-        builder = builder
-            .with_allow_http(endpoint.starts_with("http://"))
-            .with_endpoint(endpoint);
-    }
-    let store = builder.build().map_err(|e| e.to_string())?;
-    let path = Path::from_url_path(url.path()).map_err(|e| e.to_string())?;
-    Ok(Arc::new(prefix::PrefixStore::new(store, path)))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -386,6 +355,7 @@ mod tests {
         for url in [
             "s3://AKIA:hidden@bucket/a",
             "s3://AKIA:hid/den@bucket/a",
+            "s3://AKIA:12/hidden@bucket/a",
             "s3://bucket/a?secret=hidden",
             "http://AKIA:hidden@bucket/a",
         ] {
