@@ -15,7 +15,8 @@ use std::path::{Path, PathBuf};
 
 use crate::model::{ImageError, State};
 
-const MAGIC: &[u8; 8] = b"ASHMBAK1";
+/// The first bytes of every backup.
+pub const MAGIC: &[u8; 8] = b"ASHMBAK1";
 /// Magic and time.
 const HEADER_BYTES: usize = 16;
 const CHECKSUM_BYTES: usize = 4;

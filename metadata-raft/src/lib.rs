@@ -26,6 +26,7 @@ pub mod backup;
 mod clock;
 mod consensus;
 mod context;
+mod cron;
 pub mod dashboard;
 mod health;
 pub mod leader;

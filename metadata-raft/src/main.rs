@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use ashlar_platform::grpc::Security;
+use ashlar_platform::input::duration;
 use ashlar_platform::observe::Observer;
 use ashlar_platform::telemetry::{Started, Telemetry};
 use clap::Parser;
@@ -60,26 +61,26 @@ struct Arguments {
     new_id: Vec<(u64, u64)>,
     /// Replace a node's replicas after it has been offline for this long. Its clients are evicted
     /// after the same time, so that storage daemons can rebuild their volumes.
-    #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "DURATION", default_value_t = 600, value_parser = duration::seconds_at_least::<1>)]
     replace_after: u64,
     /// Move a replica of a volume with placement `local` to its client's node after it has been
     /// attached there for this long.
-    #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "DURATION", default_value_t = 600, value_parser = duration::seconds_at_least::<1>)]
     local_after: u64,
     /// Deregister a node without disks, attachments or publications after it has been offline for
     /// this long. 0: only by `ashlar node remove`.
-    #[arg(long, value_name = "SECONDS", default_value_t = 24 * 3600)]
+    #[arg(long, value_name = "DURATION", default_value_t = 24 * 3600, value_parser = duration::seconds)]
     forget_after: u64,
     /// Scrub (read and compare all data of) each volume at this interval. 0: only on request.
-    #[arg(long, value_name = "SECONDS", default_value_t = 7 * 24 * 3600)]
+    #[arg(long, value_name = "DURATION", default_value_t = 7 * 24 * 3600, value_parser = duration::seconds)]
     scrub_interval: u64,
     /// Lifetime of tickets for data connections. During a metadata outage, clients can connect to
     /// disks for most of this time. Use the same value on all members.
-    #[arg(long, value_name = "SECONDS", default_value_t = 24 * 3600, value_parser = clap::value_parser!(u64).range(10..))]
+    #[arg(long, value_name = "DURATION", default_value_t = 24 * 3600, value_parser = duration::seconds_at_least::<10>)]
     ticket_lifetime: u64,
     /// Rotate the ticket signing key at this interval. 0: only by `ashlar cluster
     /// rotate-ticket-key`.
-    #[arg(long, value_name = "SECONDS", default_value_t = 30 * 24 * 3600)]
+    #[arg(long, value_name = "DURATION", default_value_t = 30 * 24 * 3600, value_parser = duration::seconds)]
     ticket_key_rotation: u64,
     /// Start a replacement for a lost cluster, which waits for `ashlar metadata recover` or `ashlar
     /// metadata restore`. Set it on all members. It has no effect on a cluster in use.
@@ -89,7 +90,7 @@ struct Arguments {
     #[arg(long, value_name = "DIR")]
     backup_dir: Option<PathBuf>,
     /// Interval between metadata backups. Unchanged metadata is not written again.
-    #[arg(long, value_name = "SECONDS", default_value_t = 3600, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "DURATION", default_value_t = 3600, value_parser = duration::seconds_at_least::<1>)]
     backup_interval: u64,
     /// Number of metadata backups to keep.
     #[arg(long, value_name = "N", default_value_t = 48, value_parser = clap::value_parser!(u32).range(1..))]
@@ -103,7 +104,7 @@ struct Arguments {
     )]
     backup_worker: BackupWorker,
     /// Fail or retry a backup run when its worker has not polled for this long
-    #[arg(long, value_name = "SECONDS", env = "ASHLAR_BACKUP_LEASE", default_value_t = 30, value_parser = clap::value_parser!(u32).range(3..))]
+    #[arg(long, value_name = "DURATION", env = "ASHLAR_BACKUP_LEASE", default_value_t = 30, value_parser = duration::seconds_u32::<3>)]
     backup_lease: u32,
     /// Serve /metrics, /healthz and /readyz on this address. Off by default.
     #[arg(long, value_name = "IP:PORT")]

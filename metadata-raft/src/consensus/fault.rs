@@ -6,6 +6,9 @@ use tonic::Status;
 use crate::model::{Answer, Refusal, RefusalCode};
 use crate::raft::types::TypeConfig;
 
+/// Percent-encoding can triple a message, and clients accept 16 KiB of headers.
+const MESSAGE_BYTES_MAX: usize = 4096;
+
 /// Why a request could not be served here.
 pub enum Fault {
     /// This member is not the leader; the router retries.
@@ -16,8 +19,22 @@ pub enum Fault {
 
 impl From<Status> for Fault {
     fn from(status: Status) -> Self {
-        Self::Status(Box::new(status))
+        Self::Status(Box::new(shortened(status)))
     }
+}
+
+/// Removes the middle of a message that quotes a long input. The message travels in an HTTP/2
+/// header, and a client that receives an oversized header reports only a protocol error.
+fn shortened(status: Status) -> Status {
+    let message = status.message();
+    if message.len() <= MESSAGE_BYTES_MAX {
+        return status;
+    }
+    let half = MESSAGE_BYTES_MAX / 2;
+    let start = String::from_utf8_lossy(&message.as_bytes()[..half]);
+    let end = String::from_utf8_lossy(&message.as_bytes()[message.len() - half..]);
+    let (details, metadata) = (status.details().to_vec().into(), status.metadata().clone());
+    Status::with_details_and_metadata(status.code(), format!("{start}...{end}"), details, metadata)
 }
 
 impl From<crate::model::Refusal> for Fault {

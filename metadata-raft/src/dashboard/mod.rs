@@ -93,7 +93,7 @@ impl Token {
         if std::fs::metadata(path)?.permissions().mode() & 0o004 != 0 {
             return Err(io::Error::other("the file is world-readable: chmod o-r"));
         }
-        let text = std::fs::read_to_string(path)?;
+        let text = ashlar_platform::input::file::read_config_text(path)?;
         match text.trim() {
             short if short.len() < TOKEN_BYTES_MIN => Err(io::Error::other(format!(
                 "the token is shorter than {TOKEN_BYTES_MIN} characters"

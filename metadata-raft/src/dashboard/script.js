@@ -2,14 +2,19 @@
 "use strict";
 
 const REFRESH_MS = 5000;
-const VIEWS = ["overview", "volumes", "nodes", "rebuilds", "audit"];
+const VIEWS = ["overview", "volumes", "nodes", "rebuilds", "audit", "snapshots", "schedules"];
 const PAGE_SIZE = 50;
 const $ = (id) => document.getElementById(id);
 
 const samples = [];
 const volumes = { filter: "", state: "all", sort: "name", page: 1, total: 0 };
+const snapshots = { filter: "" };
 let timer = 0;
 let round = 0;
+
+// Control and bidirectional characters would hide or reorder the text around them.
+const UNPRINTABLE = /[\p{Cc}\p{Bidi_Control}\u200b\u2028\u2029\u2060\ufeff]/gu;
+const printable = (child) => typeof child === "string" ? child.replace(UNPRINTABLE, (c) => `\\u{${c.codePointAt(0).toString(16)}}`) : child;
 
 // Elements: h("td", { class: "number" }, "12", other)
 function h(name, attributes, ...children) {
@@ -18,7 +23,7 @@ function h(name, attributes, ...children) {
   for (const [key, value] of Object.entries(attributes || {})) {
     if (value !== undefined && value !== null && value !== false) element.setAttribute(key, value === true ? "" : value);
   }
-  element.append(...children.flat(Infinity).filter((child) => child !== null && child !== undefined));
+  element.append(...children.flat(Infinity).filter((child) => child !== null && child !== undefined).map(printable));
   return element;
 }
 
@@ -40,12 +45,14 @@ function lasting(seconds) {
   return Math.round(seconds / size) + " " + unit;
 }
 const clock = (ms) => new Date(ms).toLocaleTimeString([], { hour: "2-digit", minute: "2-digit" });
+const date = (ms) => ms ? new Date(ms).toLocaleString([], { timeZoneName: "short" }) : "–";
 const whole = (number) => number.toLocaleString("en");
 const many = (number, one, more) => whole(number) + " " + (number === 1 ? one : more);
 
 const TONES = {
   ok: "good", alive: "good", in_sync: "good", in_use: "good", OK: "good", degraded: "warn", rebuilding: "warn", cordoned: "warn",
   draining: "warn", silent: "bad", stale: "warn", waiting: "bad", failed: "bad", critical: "bad", impaired: "bad", warning: "warn",
+  ready: "good", done: "good", skipped: "warn", paused: "warn",
 };
 const stateLabel = (state) => state === "silent" ? "unreachable" : state.replace("_", " ");
 const pill = (state, text) => h("span", { class: "pill " + (TONES[state] || "") }, text || stateLabel(state));
@@ -122,7 +129,7 @@ function health(now) {
   // Screen readers are told of changes only.
   if (shown !== text) $("health").replaceChildren(pill(state, text));
   document.title = text === "Healthy" ? "Ashlar" : `(${text}) Ashlar`;
-  $("about").textContent = `Leader: member ${now.leader_id}, release ${now.release}. ${clock(now.unix_ms)}`;
+  $("about").textContent = `Leader: member ${now.leader_id}, release ${now.release}. ${date(now.unix_ms)}`;
 }
 
 function alerts(list) {
@@ -169,6 +176,7 @@ async function overview(now) {
   ];
 }
 
+const tags = (labels) => Object.entries(labels).map(([key, value]) => h("span", { class: "tag" }, `${key}=${value}`));
 const option = (value, text) => h("option", { value, selected: false }, text);
 
 function volumeTools() {
@@ -207,7 +215,7 @@ async function volumeList() {
   const found = await ask("volumes", { filter, state, sort, page, page_size: PAGE_SIZE });
   volumes.total = found.total;
   const rows = found.volumes.map((v) => [
-    [v.name, h("div", {}, Object.entries(v.labels).map(([key, value]) => h("span", { class: "tag" }, `${key}=${value}`)))],
+    [v.name, h("div", {}, tags(v.labels))],
     pill(v.health), v.pool, bytes(v.size_bytes), bytes(v.used_bytes), v.attached_to.join(", ") || "–",
     count(v.activity.read_iops + v.activity.write_iops), speed(v.activity.read_bytes_per_second + v.activity.write_bytes_per_second),
     millis(Math.max(v.activity.read_p99_ms, v.activity.write_p99_ms)),
@@ -254,10 +262,39 @@ async function rebuildList() {
 
 async function auditList() {
   const { entries } = await ask("audit", { limit: 300 });
-  const rows = entries.map((e) => [new Date(e.unix_ms).toLocaleString(), e.name ? `${e.role} ${e.name}` : "–", e.method, e.object, [pill(e.outcome), h("div", { class: "soft" }, e.why)]]);
+  const rows = entries.map((e) => [date(e.unix_ms), e.name ? `${e.role} ${e.name}` : "–", e.method, e.object, [pill(e.outcome), h("div", { class: "soft" }, e.why)]]);
   return [table("Audit log, newest first", [["Time"], ["Caller", "name"], ["Operation"], ["Object", "name"], ["Outcome", "name"]], rows,
     "No changes under this leader. Earlier entries are in the other members' logs."),
   h("p", { class: "soft" }, "These are the leader's most recent entries. The members' logs have the full history.")];
+}
+
+function snapshotTools() {
+  const filter = h("input", { id: "filter", type: "search", value: snapshots.filter, placeholder: "snapshot or volume name", autocomplete: "off" });
+  const changed = () => { snapshots.filter = filter.value; refresh(); };
+  let typing = 0;
+  filter.addEventListener("input", () => { clearTimeout(typing); typing = setTimeout(changed, 250); });
+  const form = h("form", { class: "tools", role: "search" }, h("label", {}, "Filter", filter));
+  form.addEventListener("submit", (event) => { event.preventDefault(); changed(); });
+  return form;
+}
+
+async function snapshotList() {
+  const found = await ask("snapshots", snapshots);
+  const rows = found.snapshots.map((s) => [s.name, s.volume, pill(s.state), bytes(s.size_bytes), date(s.created_unix_ms), s.group || "–"]);
+  const title = found.total > rows.length ? `Snapshots, newest ${rows.length} of ${whole(found.total)}` : "Snapshots, newest first";
+  return [table(title, [["Snapshot", "name"], ["Volume", "name"], ["State"], ["Size", "number"], ["Taken"], ["Group", "name"]], rows, "No matching snapshots.")];
+}
+
+async function scheduleList() {
+  const { schedules } = await ask("schedules");
+  const row = (s) => [[s.name, s.backup_to && h("div", { class: "soft mono" }, s.backup_to)], s.cron,
+    s.volume || (Object.keys(s.labels).length ? tags(s.labels) : "deleted"), whole(s.keep),
+    s.last ? [pill(s.last.outcome), " ", date(s.last.due_unix_ms), h("div", { class: "soft" }, s.last.message)] : "–",
+    date(s.succeeded_unix_ms), s.paused ? pill("paused") : date(s.next_unix_ms)];
+  const columns = [["Schedule", "name"], ["Cron", "mono"], ["Volumes", "name"], ["Keep", "number"], ["Last run", "name"], ["Last success"], ["Next run"]];
+  return [table("Scheduled backups", columns, schedules.filter((s) => s.backup_to).map(row), "None. Create one with: ashlar schedule create --backup-to URL"),
+    table("Scheduled snapshots", columns, schedules.filter((s) => !s.backup_to).map(row), "None. Create one with: ashlar schedule create"),
+    h("p", { class: "soft" }, "Backups themselves are listed by: ashlar backup list")];
 }
 
 const current = () => VIEWS.includes(location.hash.slice(1)) ? location.hash.slice(1) : "overview";
@@ -268,7 +305,7 @@ async function refresh() {
   const name = current();
   try {
     const now = await ask("overview");
-    const body = await { overview: () => overview(now), volumes: volumeList, nodes: nodeList, rebuilds: rebuildList, audit: auditList }[name]();
+    const body = await { overview: () => overview(now), volumes: volumeList, nodes: nodeList, rebuilds: rebuildList, audit: auditList, snapshots: snapshotList, schedules: scheduleList }[name]();
     if (mine !== round) return;
     health(now);
     show(name, body.filter(Boolean));
@@ -288,7 +325,8 @@ function show(name, body) {
   const view = $("view");
   if (view.dataset.name !== name) {
     view.dataset.name = name;
-    view.replaceChildren(...(name === "volumes" ? [volumeTools()] : []), h("div", { id: "body" }));
+    const tools = { volumes: volumeTools, snapshots: snapshotTools }[name];
+    view.replaceChildren(...(tools ? [tools()] : []), h("div", { id: "body" }));
   }
   const left = [...view.querySelectorAll(".scroll")].map((part) => part.scrollLeft);
   const focused = [...view.querySelectorAll("#body button")].indexOf(document.activeElement);

@@ -458,3 +458,74 @@ pub struct UsageRow {
     /// Of all replicas, as their disks report.
     pub used_bytes: u64,
 }
+
+/// `v1/snapshots`.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct Snapshots {
+    /// The number of matching snapshots.
+    pub total: u64,
+    /// The newest of them, newest first.
+    pub snapshots: Vec<Snapshot>,
+}
+
+/// A snapshot.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct Snapshot {
+    /// Its id.
+    pub id: String,
+    /// Its name.
+    pub name: String,
+    /// The name of its volume.
+    pub volume: String,
+    /// The size of the volume at that time.
+    pub size_bytes: u64,
+    /// When it was taken.
+    pub created_unix_ms: u64,
+    /// `pending`, `ready` or `deleting`.
+    pub state: String,
+    /// The name of its snapshot group.
+    pub group: Option<String>,
+}
+
+/// `v1/schedules`.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct Schedules {
+    /// Sorted by name.
+    pub schedules: Vec<Schedule>,
+}
+
+/// A schedule of snapshots or backups.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct Schedule {
+    /// Its name.
+    pub name: String,
+    /// Its cron expression.
+    pub cron: String,
+    /// The selected volume; null if it was deleted, or if labels select the volumes.
+    pub volume: Option<String>,
+    /// The labels that select the volumes.
+    pub labels: BTreeMap<String, String>,
+    /// Snapshots or backups to keep per volume.
+    pub keep: u32,
+    /// The repository; null for a schedule of snapshots.
+    pub backup_to: Option<String>,
+    /// Whether it is paused.
+    pub paused: bool,
+    /// The next due time.
+    pub next_unix_ms: Option<u64>,
+    /// The last successful run.
+    pub succeeded_unix_ms: Option<u64>,
+    /// The last run.
+    pub last: Option<Run>,
+}
+
+/// A run of a schedule.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct Run {
+    /// When it was due.
+    pub due_unix_ms: u64,
+    /// `running`, `done`, `failed` or `skipped`.
+    pub outcome: String,
+    /// Why it failed, was skipped or waits.
+    pub message: String,
+}

@@ -103,7 +103,7 @@ pub struct Schedule {
     pub id: ScheduleId,
     /// Its name.
     pub name: String,
-    /// Five fields of cron, in UTC.
+    /// A cron expression (`crate::cron`).
     pub cron: String,
     /// Of what.
     pub target: Target,
@@ -136,7 +136,7 @@ pub struct Schedule {
 pub struct UpdateSchedule {
     /// The schedule's name.
     pub name: String,
-    /// Five fields of cron, in UTC.
+    /// A cron expression (`crate::cron`).
     pub cron: Option<String>,
     /// Of what.
     pub target: Option<Target>,

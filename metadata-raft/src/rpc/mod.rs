@@ -18,7 +18,7 @@ pub(crate) mod tickets;
 pub(crate) mod views;
 pub(crate) mod volume;
 
-pub use self::schedules::Times;
+pub use crate::cron::Times;
 
 // Released paths of items that now live elsewhere.
 #[doc(hidden)]

@@ -3,71 +3,27 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Instant;
 
+use ashlar_platform::input::url;
 use ashlar_proto::ids::{SnapshotId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
-use chrono::{DateTime, Utc};
-use croner::parser::{CronParser, Seconds, Year};
 use tonic::Status;
 
 use super::convert::{self, volume_id};
 use crate::clock::unix_ms;
 use crate::consensus::fault::{Fault, refusal_status};
 use crate::context::Context;
+use crate::cron::Times;
 use crate::model::{
     BackupTarget, Command, Operation, Outcome, Run, Schedule, ScheduleId, State, Target,
     UpdateSchedule, no_such_schedule, validate,
 };
-
-/// Times of a schedule: five fields of cron, in UTC.
-#[derive(Debug)]
-pub struct Times(croner::Cron);
-
-impl Times {
-    /// Reads the text.
-    ///
-    /// # Errors
-    /// What is wrong with it, and what would be right.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        let parser = CronParser::builder()
-            .seconds(Seconds::Disallowed)
-            .year(Year::Disallowed)
-            .build();
-        let cron = parser.parse(text).map_err(|e| {
-            format!(
-                "invalid expression {text:?} ({e}); give minute, hour, day of month, month and day \
-                 of week in UTC, such as \"0 3 * * *\" for 03:00 daily"
-            )
-        })?;
-        Ok(Self(cron))
-    }
-
-    /// The first due time after a time.
-    pub fn next(&self, after_unix_ms: u64) -> Option<u64> {
-        let next = self
-            .0
-            .find_next_occurrence(&time(after_unix_ms)?, false)
-            .ok()?;
-        u64::try_from(next.timestamp_millis()).ok()
-    }
-
-    /// The newest due time that is not after a time.
-    pub fn newest(&self, now_unix_ms: u64) -> Option<u64> {
-        // Due times are whole minutes: what lies within this one is cut off before the search.
-        let minute = now_unix_ms / 60_000 * 60_000;
-        let newest = self.0.find_previous_occurrence(&time(minute)?, true).ok()?;
-        u64::try_from(newest.timestamp_millis()).ok()
-    }
-}
-
-fn time(unix_ms: u64) -> Option<DateTime<Utc>> {
-    DateTime::from_timestamp_millis(i64::try_from(unix_ms).ok()?)
-}
 
 pub(crate) async fn create_schedule(
     cx: &Context,
     request: pb::CreateScheduleRequest,
 ) -> Result<pb::Schedule, Fault> {
     let schedule = schedule(&request)?;
+    check_level(cx, &request.cron)?;
     let command = Command {
         request: convert::request_key(&request.request_id)?,
         operation: Operation::CreateSchedule(schedule),
@@ -96,9 +52,11 @@ pub(crate) async fn update_schedule(
     cx: &Context,
     request: pb::UpdateScheduleRequest,
 ) -> Result<pb::Schedule, Fault> {
+    let update = update(&request)?;
+    check_level(cx, &request.cron)?;
     let command = Command {
         request: convert::request_key(&request.request_id)?,
-        operation: Operation::UpdateSchedule(update(&request)?),
+        operation: Operation::UpdateSchedule(update),
     };
     cx.consensus.propose(command).await?;
     one_schedule(cx, &request.name)
@@ -176,6 +134,19 @@ fn one_schedule(cx: &Context, name: &str) -> Result<pb::Schedule, Fault> {
     Ok(message(&state, found))
 }
 
+/// An older leader would silently never run a schedule whose expression it cannot parse.
+fn check_level(cx: &Context, cron: &str) -> Result<(), Status> {
+    let needed = Times::parse(cron).map_or(0, |times| times.level());
+    let level = cx.consensus.state().level().0;
+    if level >= needed {
+        return Ok(());
+    }
+    Err(Status::failed_precondition(format!(
+        "cron: time zones and steps such as 0/6 need feature level {needed}, but the cluster is \
+         at level {level}; finish the upgrade first"
+    )))
+}
+
 fn check_times(cron: &str, now_unix_ms: u64) -> Result<(), Status> {
     let times = Times::parse(cron);
     let times = times.map_err(|e| Status::invalid_argument(format!("cron: {e}")))?;
@@ -222,6 +193,11 @@ fn schedule(request: &pb::CreateScheduleRequest) -> Result<Schedule, Status> {
         url: request.backup_url.clone(),
         key_file: request.backup_key_file.clone(),
     });
+    if url::redact(&request.backup_url) != request.backup_url {
+        return Err(invalid(
+            "backup_url: must not contain credentials, a query or a fragment",
+        ));
+    }
     if backup.is_none() && !request.backup_key_file.is_empty() {
         return Err(invalid("backup_key_file: requires backup_url"));
     }
@@ -244,7 +220,7 @@ fn schedule(request: &pb::CreateScheduleRequest) -> Result<Schedule, Status> {
     })
 }
 
-fn message(state: &State, schedule: &Schedule) -> pb::Schedule {
+pub(super) fn message(state: &State, schedule: &Schedule) -> pb::Schedule {
     let (volume, labels) = match &schedule.target {
         Target::Volume(id) => (Some(*id), None),
         Target::Labels(labels) => (None, Some(labels.clone())),
@@ -268,7 +244,10 @@ fn message(state: &State, schedule: &Schedule) -> pb::Schedule {
         volume_name: volume.and_then(name).unwrap_or_default(),
         labels: labels.unwrap_or_default().into_iter().collect(),
         keep: schedule.keep,
-        backup_url: backup.as_ref().map(|b| b.url.clone()).unwrap_or_default(),
+        backup_url: backup
+            .as_ref()
+            .map(|b| url::redact(&b.url))
+            .unwrap_or_default(),
         backup_key_file: backup.map(|b| b.key_file).unwrap_or_default(),
         paused: schedule.paused,
         created_unix_ms: schedule.created_unix_ms,
@@ -489,39 +468,6 @@ mod tests {
     }
 
     #[test]
-    fn times_are_in_utc_and_due_at_whole_minutes() {
-        let ms = |text: &str| {
-            let time: DateTime<Utc> = text.parse().unwrap();
-            u64::try_from(time.timestamp_millis()).unwrap()
-        };
-        let nightly = Times::parse("0 3 * * *").unwrap();
-        assert_eq!(
-            nightly.next(ms("2026-11-27T02:59:59.999Z")),
-            Some(ms("2026-11-27T03:00:00Z"))
-        );
-        assert_eq!(
-            nightly.next(ms("2026-11-27T03:00:00Z")),
-            Some(ms("2026-11-28T03:00:00Z"))
-        );
-        assert_eq!(
-            nightly.newest(ms("2026-11-27T02:59:59.999Z")),
-            Some(ms("2026-11-26T03:00:00Z"))
-        );
-        assert_eq!(
-            nightly.newest(ms("2026-11-27T03:00:00.001Z")),
-            Some(ms("2026-11-27T03:00:00Z"))
-        );
-        let leap = Times::parse("30 12 29 2 *").unwrap();
-        assert_eq!(
-            leap.next(ms("2026-11-27T00:00:00Z")),
-            Some(ms("2028-02-29T12:30:00Z"))
-        );
-        for wrong in ["", "* * * *", "61 * * * *", "0 0 3 * * *", "x"] {
-            assert!(Times::parse(wrong).is_err(), "{wrong}");
-        }
-    }
-
-    #[test]
     fn a_time_that_never_comes_is_refused() {
         let asked = |cron: &str| pb::CreateScheduleRequest {
             name: "nightly".into(),
@@ -532,5 +478,21 @@ mod tests {
         };
         schedule(&asked("0 3 29 2 *")).unwrap();
         assert!(schedule(&asked("0 3 31 2 *")).is_err());
+    }
+
+    #[test]
+    fn credentials_in_a_url_are_refused_and_never_shown() {
+        let secret = "s3://KEY:12/secret@bucket/a";
+        let request = |url: &str| pb::CreateScheduleRequest {
+            cron: "0 3 * * *".into(),
+            backup_url: url.into(),
+            ..Default::default()
+        };
+        assert!(schedule(&request(secret)).is_err());
+        // Release 0.1.0 stored such URLs.
+        let mut stored = schedule(&request("s3://bucket/a")).unwrap();
+        stored.backup.as_mut().unwrap().url = secret.into();
+        let shown = message(&State::default(), &stored);
+        assert_eq!(shown.backup_url, "s3://bucket/a");
     }
 }

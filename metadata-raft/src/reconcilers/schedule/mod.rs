@@ -23,9 +23,9 @@ use self::record::NO_WORKER;
 use super::pacing::{RESYNC_PERIOD, Reconciler};
 use crate::clock::unix_ms;
 use crate::context::Context;
+use crate::cron::Times;
 use crate::leader::backup_runs::End;
 use crate::model::{Outcome, Run, Schedule, ScheduleId};
-use crate::rpc::schedules::Times;
 
 /// Interval between rounds while there are schedules.
 const PERIOD: Duration = Duration::from_secs(1);

@@ -6,6 +6,7 @@
 
 mod nodes;
 mod overview;
+mod protection;
 mod query;
 mod usage;
 mod volumes;
@@ -26,8 +27,8 @@ use crate::health::cluster_health;
 use crate::leader::liveness::View;
 use crate::model::State;
 
-const VIEWS: &str =
-    "v1/overview, v1/health, v1/history, v1/nodes, v1/volumes, v1/rebuilds, v1/audit and v1/usage";
+const VIEWS: &str = "v1/overview, v1/health, v1/history, v1/nodes, v1/volumes, v1/rebuilds, v1/snapshots, \
+     v1/schedules, v1/audit and v1/usage";
 
 pub(crate) fn state_name(state: ReplicaState) -> &'static str {
     match state {
@@ -82,6 +83,13 @@ pub(crate) async fn get_view(cx: &Context, request: pb::GetViewRequest) -> Resul
         "v1/overview" => no_query().and_then(|_| json(&overview(cx)))?,
         "v1/nodes" => no_query().and_then(|_| json(&with_scene(cx, nodes::all)))?,
         "v1/rebuilds" => no_query().and_then(|_| json(&rebuilds(cx)))?,
+        "v1/snapshots" => json(&protection::snapshots(
+            &cx.consensus.state(),
+            &request.query,
+        )?)?,
+        "v1/schedules" => {
+            no_query().and_then(|_| json(&protection::schedules(&cx.consensus.state())))?
+        }
         "v1/history" => {
             let HistoryQuery { since } = query::parse(&request.query)?;
             json(&history(cx, since.unwrap_or(0)))?

@@ -339,9 +339,15 @@ fn a_browser_shows_it_and_makes_no_markup_of_users_texts() {
     }
     let cluster = Cluster::up(ClusterSpec::default());
     labelled_volume(&cluster);
+    cluster.ok(&["volume", "label", "logs", "note=a\u{202e}b"]);
+    cluster.ok(&["snapshot", "create", "data", "--name", "monday"]);
+    let schedule = "schedule create leap --volume data --keep 1 --backup-to file:///backups --cron";
+    let schedule: Vec<_> = schedule.split(' ').chain(["0 3 29 2 *"]).collect();
+    cluster.ok(&schedule);
     let address = free_address();
     let _member = follower_with_dashboard(&cluster, &address, &[]);
-    view(&address, "overview");
+    assert_eq!(view(&address, "snapshots?filter=data")["total"], 1);
+    assert_eq!(view(&address, "snapshots?filter=logs")["total"], 0);
     let page = browse(
         &cluster,
         &format!("http://{address}/#volumes"),
@@ -352,10 +358,13 @@ fn a_browser_shows_it_and_makes_no_markup_of_users_texts() {
         page.contains("team=&lt;img src=x onerror=alert(1)&gt;") && !page.contains("<img"),
         "{page}"
     );
+    assert!(page.contains(r"note=a\u{202e}b"), "{page}");
     for (name, has) in [
         ("nodes", "Disk state"),
         ("rebuilds", "Out-of-sync replicas"),
         ("audit", "CreateVolume"),
+        ("snapshots", "monday"),
+        ("schedules", "file:///backups"),
     ] {
         let url = format!("http://{address}/#{name}");
         let page = chromium(&cluster, &["--dump-dom", &url]);

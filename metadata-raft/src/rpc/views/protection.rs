@@ -1,0 +1,85 @@
+//! `v1/snapshots` and `v1/schedules`.
+
+use std::cmp::Reverse;
+
+use ashlar_proto::rpc::metadata as pb;
+use serde::Deserialize;
+use tonic::Status;
+
+use super::query;
+use crate::dashboard::view;
+use crate::model::{Schedule, Snapshot, SnapshotState, State};
+use crate::rpc::schedules::message;
+
+const SNAPSHOTS_MAX: usize = 500;
+
+#[derive(Deserialize, Default)]
+#[serde(default, deny_unknown_fields)]
+struct SnapshotsQuery {
+    filter: Option<String>,
+}
+
+/// The newest snapshots whose name or volume name contains the filter.
+pub(super) fn snapshots(state: &State, query: &str) -> Result<view::Snapshots, Status> {
+    let SnapshotsQuery { filter } = query::parse(query)?;
+    let filter = filter.unwrap_or_default().to_lowercase();
+    let volume = |s: &Snapshot| state.volume(s.volume).map_or("", |v| v.name.as_str());
+    let mut found: Vec<_> = state.snapshots().iter().collect();
+    found.retain(|s| s.state != SnapshotState::Hidden && !s.for_clone);
+    found.retain(|s| s.name.contains(&filter) || volume(s).contains(&filter));
+    found.sort_by_key(|s| Reverse((s.created_unix_ms, s.id)));
+    let row = |s: &Snapshot| view::Snapshot {
+        id: s.id.to_string(),
+        name: s.name.clone(),
+        volume: volume(s).to_owned(),
+        size_bytes: s.size_bytes,
+        created_unix_ms: s.created_unix_ms,
+        state: match s.state {
+            SnapshotState::Pending => "pending",
+            SnapshotState::Ready => "ready",
+            SnapshotState::Deleting { .. } | SnapshotState::Hidden => "deleting",
+        }
+        .to_owned(),
+        group: s.group.as_ref().map(|group| group.name.clone()),
+    };
+    Ok(view::Snapshots {
+        total: found.len() as u64,
+        snapshots: found.iter().take(SNAPSHOTS_MAX).map(|s| row(s)).collect(),
+    })
+}
+
+/// All schedules, by name.
+pub(super) fn schedules(state: &State) -> view::Schedules {
+    let mut schedules: Vec<_> = state.schedules().iter().map(|s| row(state, s)).collect();
+    schedules.sort_by(|a, b| a.name.cmp(&b.name));
+    view::Schedules { schedules }
+}
+
+fn row(state: &State, schedule: &Schedule) -> view::Schedule {
+    let schedule = message(state, schedule);
+    let text = |text: String| Some(text).filter(|text| !text.is_empty());
+    let time = |unix_ms: u64| Some(unix_ms).filter(|ms| *ms > 0);
+    let run = |run: pb::ScheduleRun| view::Run {
+        due_unix_ms: run.due_unix_ms,
+        outcome: match run.outcome() {
+            pb::ScheduleOutcome::Running | pb::ScheduleOutcome::Unspecified => "running",
+            pb::ScheduleOutcome::Done => "done",
+            pb::ScheduleOutcome::Failed => "failed",
+            pb::ScheduleOutcome::Skipped => "skipped",
+        }
+        .to_owned(),
+        message: run.message,
+    };
+    view::Schedule {
+        name: schedule.name,
+        cron: schedule.cron,
+        volume: text(schedule.volume_name),
+        labels: schedule.labels.into_iter().collect(),
+        keep: schedule.keep,
+        backup_to: text(schedule.backup_url),
+        paused: schedule.paused,
+        next_unix_ms: time(schedule.next_unix_ms),
+        succeeded_unix_ms: time(schedule.succeeded_unix_ms),
+        last: schedule.last.map(run),
+    }
+}
