@@ -13,4 +13,4 @@ ruff check --no-cache --config .config/ruff.toml .ci tests
 # The same files, except tests, which need no annotations.
 ruff check --show-files --config .config/ruff.toml .ci | grep -v '/chart_[^/]*$' |
     xargs mypy --strict --cache-dir "$target/dev-tools/mypy-cache"
-cargo clippy --workspace --keep-going --all-targets --locked -- -D warnings
+cargo clippy --workspace --keep-going --all-targets --features ashlar-cli/daemons --locked -- -D warnings

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Parser, Subcommand};
+use ashlar_platform::input::duration;
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::commands;
 use crate::output::Format;
-use crate::parse;
 
 /// Manage an Ashlar cluster: replicated block storage on the nodes' local disks
 #[derive(Parser, Debug)]
@@ -25,7 +25,7 @@ pub struct Cli {
     #[arg(short, long, value_name = "FORMAT", value_enum, default_value_t = Format::Table, global = true, help_heading = GLOBAL)]
     pub output: Format,
     /// Retry a metadata request for this long, in seconds or with a unit such as 2m
-    #[arg(long, value_name = "DURATION", value_parser = parse::timeout_seconds, default_value_t = 10, global = true, help_heading = GLOBAL)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::timeout_seconds, default_value_t = 10, global = true, help_heading = GLOBAL)]
     pub timeout: u64,
     /// Use the development cluster in this directory
     #[arg(
@@ -50,6 +50,8 @@ pub enum Command {
     /// Run a development cluster of real processes on this machine
     #[command(subcommand)]
     Dev(commands::dev::DevCommand),
+    /// Show the cluster's health, like `cluster status`
+    Status,
     /// Inspect cluster health and manage cluster-wide settings
     #[command(subcommand)]
     Cluster(ClusterCommand),
@@ -92,6 +94,10 @@ pub enum Command {
     Dashboard(commands::dashboard::DashboardArgs),
     /// Collect diagnostics into one archive, with secrets redacted
     SupportBundle(commands::support_bundle::SupportArgs),
+    /// Check this machine's kernel, io_uring, modules and disks. Exits with 1 if a check fails
+    Doctor(commands::doctor::DoctorArgs),
+    /// Show the release of this command, and of the cluster if one is configured
+    Version(commands::version::VersionArgs),
     /// Print a shell completion script: `source <(ashlar completions bash)`
     Completions {
         /// Generate the script for this shell
@@ -107,7 +113,25 @@ pub enum Command {
     },
 }
 
+/// The complete grammar, in which every `list` is also `ls`, and every `delete` or `remove` is `rm`.
+pub fn grammar() -> clap::Command {
+    fn with_aliases(command: clap::Command) -> clap::Command {
+        let command = match command.get_name() {
+            "list" => command.visible_alias("ls"),
+            "delete" | "remove" => command.visible_alias("rm"),
+            _ => command,
+        };
+        command.mut_subcommands(with_aliases)
+    }
+    with_aliases(Cli::command())
+}
+
 impl Cli {
+    /// Parses the process's arguments, or exits with the help or a usage error.
+    pub fn from_environment() -> Self {
+        Self::from_arg_matches(&grammar().get_matches()).unwrap_or_else(|error| error.exit())
+    }
+
     /// The overall time for one request.
     pub fn timeout(&self) -> Duration {
         Duration::from_secs(self.timeout.max(1))
@@ -135,14 +159,12 @@ mod tests {
 
     #[test]
     fn the_command_line_is_consistent() {
-        use clap::CommandFactory as _;
-        Cli::command().debug_assert();
+        grammar().debug_assert();
     }
 
     /// The CLI reference is generated from the help texts.
     #[test]
     fn every_command_and_argument_has_help() {
-        use clap::CommandFactory as _;
         fn check(command: &clap::Command) {
             let name = command.get_name();
             assert!(command.get_about().is_some(), "{name}");
@@ -155,6 +177,6 @@ mod tests {
             }
             command.get_subcommands().for_each(check);
         }
-        check(&Cli::command());
+        check(&grammar());
     }
 }

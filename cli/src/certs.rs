@@ -5,12 +5,12 @@
 //! - Each file is replaced atomically. A running process ignores a mismatched key and certificate,
 //!   which it may see between two replacements.
 
-use std::fs;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use ashlar_platform::fs::{create_private_dir, replace};
 use ashlar_platform::identity::{CA_FILE, CERTIFICATE_FILE, Identity, KEY_FILE};
+use ashlar_platform::input::file::{read_config, read_config_text};
 use pkcs8::der::asn1::{AnyRef, OctetStringRef};
 use pkcs8::der::{Decode as _, Encode as _};
 use pkcs8::{AlgorithmIdentifierRef, ObjectIdentifier, PrivateKeyInfoRef};
@@ -76,7 +76,7 @@ impl Authority {
     pub fn open(directory: &Path) -> Result<Self> {
         let read = |name| {
             let path = directory.join(name);
-            fs::read_to_string(&path)
+            read_config_text(&path)
                 .context(|| format!("read {}", path.display()))
                 .map_err(|e| {
                     e.hint(
@@ -100,7 +100,7 @@ impl Authority {
     /// cluster's CA would lock its owner out.
     pub fn check_trusted(&self, directory: &Path) -> Result<()> {
         let path = directory.join(CA_FILE);
-        let text = fs::read(&path).context(|| format!("read {}", path.display()))?;
+        let text = read_config(&path).context(|| format!("read {}", path.display()))?;
         if certificate_for(self.issuer.key(), &text).is_some() {
             return Ok(());
         }
@@ -115,10 +115,11 @@ impl Authority {
     }
 
     /// Issues a certificate and writes it to `directory` with its key and the trust bundle.
-    /// `keep_key` reuses the existing private key.
+    /// `aliases` are further DNS names. `keep_key` reuses the existing private key.
     pub fn issue(
         &self,
         identity: &Identity,
+        aliases: &[String],
         days: u32,
         directory: &Path,
         keep_key: bool,
@@ -126,15 +127,17 @@ impl Authority {
         let doing = || format!("issue a certificate for {identity}");
         let key_file = directory.join(KEY_FILE);
         let key = if keep_key {
-            let text = fs::read_to_string(&key_file);
+            let text = read_config_text(&key_file);
             let text = text.context(|| format!("read {}", key_file.display()))?;
             key_pair(&text).context(doing)?
         } else {
             KeyPair::generate().context(doing)?
         };
         let mut params = params(&identity.to_string(), days)?;
-        let name = identity.dns_name().try_into().context(doing)?;
-        params.subject_alt_names = vec![SanType::DnsName(name)];
+        for name in [identity.dns_name()].iter().chain(aliases) {
+            let name = name.as_str().try_into().context(doing)?;
+            params.subject_alt_names.push(SanType::DnsName(name));
+        }
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         // Every component is both a client and a server.
         params.extended_key_usages = vec![
@@ -234,6 +237,7 @@ fn write(path: &Path, text: &str, private: bool) -> Result<()> {
 #[cfg(test)]
 mod tests {
     #![expect(clippy::unwrap_used, reason = "tests")]
+    use std::fs;
     use std::os::unix::fs::PermissionsExt as _;
 
     use ashlar_platform::identity::Tls;
@@ -248,11 +252,11 @@ mod tests {
         Authority::create(&ca, 10).unwrap();
         let identity = Identity::new(Role::Node, "a");
         let authority = Authority::open(&ca).unwrap();
-        authority.issue(&identity, 1, &own, false).unwrap();
+        authority.issue(&identity, &[], 1, &own, false).unwrap();
         let tls = Tls::open(&own).unwrap();
         assert_eq!(tls.credentials().identity, identity);
         let before = fs::read(own.join(KEY_FILE)).unwrap();
-        authority.issue(&identity, 5, &own, true).unwrap();
+        authority.issue(&identity, &[], 5, &own, true).unwrap();
         assert_eq!(fs::read(own.join(KEY_FILE)).unwrap(), before);
         let later = SystemTime::now() + 4 * DAY;
         assert!(tls.refreshed().validity.until > later);
@@ -269,13 +273,17 @@ mod tests {
             let authority = Authority::open(&ca.join(maker)).unwrap();
             let own = tempfile::tempdir().unwrap();
             let identity = Identity::new(Role::Client, "a");
-            authority.issue(&identity, 1, own.path(), false).unwrap();
+            authority
+                .issue(&identity, &[], 1, own.path(), false)
+                .unwrap();
             // Opening verifies that ca.crt signed tls.crt.
             let tls = Tls::open(own.path()).unwrap();
             assert_eq!(tls.credentials().identity, identity, "{maker}");
             let key = fs::read(ca.join(maker).join(CA_KEY_FILE)).unwrap();
             fs::write(own.path().join(KEY_FILE), key).unwrap();
-            authority.issue(&identity, 1, own.path(), true).unwrap();
+            authority
+                .issue(&identity, &[], 1, own.path(), true)
+                .unwrap();
             Tls::open(own.path()).unwrap();
         }
     }
@@ -311,7 +319,7 @@ mod tests {
         let [one, other, own] = ["one", "other", "own"].map(|name| directory.path().join(name));
         let [first, second] = [&one, &other].map(|ca| Authority::create(ca, 10).unwrap());
         let identity = Identity::new(Role::Node, "a");
-        first.issue(&identity, 1, &own, false).unwrap();
+        first.issue(&identity, &[], 1, &own, false).unwrap();
         first.check_trusted(&own).unwrap();
         assert!(second.check_trusted(&own).is_err());
         // The bundle during a CA rotation.

@@ -1,16 +1,17 @@
 //! Dispatch: resolves the global options and runs the selected command.
 
-use ashlar_platform::identity::Tls;
-use clap::CommandFactory as _;
+use std::path::PathBuf;
 
-use crate::args::{Cli, ClusterCommand, Command};
+use ashlar_platform::identity::Tls;
+
+use crate::args::{self, Cli, ClusterCommand, Command};
 use crate::client::{self, Metadata};
 use crate::commands::{
-    Context, Running, backup, certs, cluster, dashboard, dev, disk, metadata, node, pool, replica,
-    schedule, scrub, snapshot, support_bundle, top, volume,
+    Context, Running, backup, certs, cluster, dashboard, dev, disk, doctor, metadata, node, pool,
+    replica, schedule, scrub, snapshot, support_bundle, top, version, volume,
 };
 use crate::error::{CliError, Result};
-use crate::output::Output;
+use crate::output::{self, Output};
 
 fn boxed<'a>(command: impl Future<Output = Result<()>> + 'a) -> Running<'a> {
     Box::pin(command)
@@ -22,13 +23,22 @@ pub async fn run(cli: Cli) -> Result<()> {
     match &cli.command {
         Command::Dev(command) => boxed(dev::run(command, &cli.dir, output)).await,
         Command::Completions { shell } => {
-            clap_complete::generate(
-                *shell,
-                &mut Cli::command(),
-                "ashlar",
-                &mut std::io::stdout(),
-            );
-            Ok(())
+            let mut script = Vec::new();
+            clap_complete::generate(*shell, &mut args::grammar(), "ashlar", &mut script);
+            output::write(&script)
+        }
+        Command::Doctor(args) => doctor::run(args, output),
+        Command::Version(args) => {
+            let is_configured = !endpoints(&cli).0.is_empty();
+            let context = (is_configured && !args.client).then(|| context(&cli));
+            boxed(version::run(context, output)).await
+        }
+        Command::Status => {
+            boxed(cluster::run(
+                &cluster::ClusterCommand::Status,
+                &mut context(&cli)?,
+            ))
+            .await
         }
         Command::Certs(command) => certs::run(command, output),
         Command::ExecDetached { command } => Err(crate::dev::process::exec_detached(command)),
@@ -65,13 +75,18 @@ pub async fn run(cli: Cli) -> Result<()> {
     }
 }
 
-fn context(cli: &Cli) -> Result<Context> {
+/// The metadata addresses, and the development cluster's certificate directory if they are its own.
+fn endpoints(cli: &Cli) -> (Vec<String>, Option<PathBuf>) {
     let given = cli.metadata.iter().map(|e| e.trim().to_owned());
     let given: Vec<String> = given.filter(|e| !e.is_empty()).collect();
-    let (endpoints, own) = match given.is_empty() {
+    match given.is_empty() {
         true => client::dev_cluster(&cli.dir).unwrap_or_default(),
         false => (given, None),
-    };
+    }
+}
+
+fn context(cli: &Cli) -> Result<Context> {
+    let (endpoints, own) = endpoints(cli);
     let tls = cli.tls_dir.clone().or(own);
     let tls = tls.map(|directory| Tls::open(&directory)).transpose();
     let tls = tls.map_err(|error| CliError::usage(error.to_string()))?;

@@ -2,7 +2,7 @@
 //! real processes on one machine.
 //!
 //! Invariants:
-//! - Standard output carries results only (a table, or JSON with `-o json`); everything else goes to
+//! - Standard output carries results only (a table, JSON or YAML); everything else goes to
 //!   standard error.
 //! - The exit code says what kind of outcome it was (see [`error::Kind`]): 0 done, 1 error, 2 usage,
 //!   3 not found, 4 conflict or failed precondition, 5 unavailable or timed out.
@@ -17,7 +17,6 @@ mod dispatch;
 mod error;
 mod kubectl;
 mod output;
-mod parse;
 mod progress;
 mod volume_state;
 
@@ -25,17 +24,18 @@ use std::io::IsTerminal as _;
 use std::process::ExitCode;
 
 use ashlar_cli::size;
-use clap::Parser as _;
+use ashlar_platform::{manual, terminal};
 
 fn main() -> ExitCode {
-    let cli = args::Cli::parse();
+    manual::write_if_requested("ashlar", args::grammar);
+    let cli = args::Cli::from_environment();
     let _telemetry = match &cli.command {
         // The worker is a daemon, and logs like the others.
         args::Command::Backup(commands::backup::BackupCommand::Worker(worker)) => {
             match worker.telemetry.start("backup-worker", &cli.log, None) {
                 Ok(started) => Some(started),
                 Err(e) => {
-                    eprintln!("error: {e}");
+                    terminal::report("error", &e.to_string());
                     return ExitCode::from(error::Kind::Usage.exit_code());
                 }
             }
@@ -51,16 +51,16 @@ fn main() -> ExitCode {
     {
         Ok(runtime) => runtime,
         Err(e) => {
-            eprintln!("error: cannot start the runtime: {e}");
+            terminal::report("error", &format!("cannot start the runtime: {e}"));
             return ExitCode::from(1);
         }
     };
     match runtime.block_on(dispatch::run(cli)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
-            eprintln!("error: {}", output::harmless(&e.message));
+            terminal::report("error", &e.message);
             if let Some(hint) = &e.hint {
-                eprintln!("hint: {}", output::harmless(hint));
+                terminal::report("hint", hint);
             }
             ExitCode::from(e.kind.exit_code())
         }

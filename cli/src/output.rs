@@ -1,10 +1,11 @@
-//! Results on standard output, as tables or JSON.
+//! Results on standard output, as tables, JSON or YAML.
 //!
 //! Invariant: human-readable output contains no terminal control sequences except colours. Paths,
 //! labels and messages come from nodes and repositories, which may be compromised.
 
 use std::io::Write as _;
 
+use ashlar_platform::terminal::{self, escape, escape_lines};
 use comfy_table::{Cell, CellAlignment, Color, ContentArrangement, Table, presets};
 use serde::Serialize;
 
@@ -17,6 +18,8 @@ pub enum Format {
     Table,
     /// Print JSON for scripts; later releases only add fields
     Json,
+    /// Print the same fields as YAML
+    Yaml,
 }
 
 /// Writes results in the chosen form.
@@ -32,8 +35,8 @@ impl Output {
     }
 
     /// Whether programs read it.
-    pub fn is_json(self) -> bool {
-        self.format == Format::Json
+    pub fn is_structured(self) -> bool {
+        self.format != Format::Table
     }
 
     /// A list: one row per item, or a JSON array.
@@ -43,33 +46,36 @@ impl Output {
         header: &[Column],
         row: impl Fn(&T) -> Vec<Cell>,
     ) -> Result<()> {
-        if self.is_json() {
-            return self.json(&items);
+        if self.is_structured() {
+            return self.structured(&items);
         }
         let mut table = new_table(header);
         for item in items {
             table.add_row(row(item));
         }
-        show(&table.trim_fmt())
+        print(&table.trim_fmt())
     }
 
     /// One object: `name: value` lines, or a JSON object.
     pub fn object<T: Serialize>(self, item: &T, fields: &[(&str, String)]) -> Result<()> {
-        if self.is_json() {
-            return self.json(item);
+        if self.is_structured() {
+            return self.structured(item);
         }
         let mut table = Table::new();
         table.load_style(presets::NOTHING);
         for (name, value) in fields {
-            table.add_row(vec![Cell::new(format!("{name}:")), Cell::new(value)]);
+            table.add_row(vec![
+                Cell::new(format!("{name}:")),
+                Cell::new(escape_lines(value)),
+            ]);
         }
-        show(&table.trim_fmt())
+        print(&table.trim_fmt())
     }
 
     /// A sentence for people; programs get the object.
     pub fn done<T: Serialize>(self, item: &T, sentence: &str) -> Result<()> {
-        if self.is_json() {
-            self.json(item)
+        if self.is_structured() {
+            self.structured(item)
         } else {
             show(sentence)
         }
@@ -77,23 +83,28 @@ impl Output {
 
     /// A further table or line for people only.
     pub fn text(self, text: &str) -> Result<()> {
-        if self.is_json() { Ok(()) } else { show(text) }
+        if self.is_structured() {
+            Ok(())
+        } else {
+            show(text)
+        }
     }
 
     /// A further table for people only.
     pub fn table(self, header: &[Column], rows: Vec<Vec<Cell>>) -> Result<()> {
-        if self.is_json() {
+        if self.is_structured() {
             return Ok(());
         }
         let mut table = new_table(header);
         table.add_rows(rows);
-        show(&table.trim_fmt())
+        print(&table.trim_fmt())
     }
 
     /// A list that is written while it is found out; `header` and the lines of the rows are for people.
+    /// YAML output uses the flow style, which is JSON.
     pub fn rows(self, header: &str) -> Result<Rows> {
         let mut rows = Rows {
-            json: self.is_json(),
+            json: self.is_structured(),
             first: true,
             out: std::io::BufWriter::new(std::io::stdout().lock()),
         };
@@ -101,10 +112,22 @@ impl Output {
         Ok(rows)
     }
 
-    fn json<T: Serialize>(self, value: &T) -> Result<()> {
-        let text = serde_json::to_string_pretty(value).context(|| "write JSON".to_owned())?;
-        print(&text)
+    fn structured<T: Serialize>(self, value: &T) -> Result<()> {
+        let doing = || "write JSON".to_owned();
+        match self.format {
+            Format::Yaml => write(yaml(&serde_json::to_value(value).context(doing)?)?.as_bytes()),
+            Format::Json | Format::Table => {
+                print(&serde_json::to_string_pretty(value).context(doing)?)
+            }
+        }
     }
+}
+
+/// Renders YAML with every string quoted: Kubernetes parses YAML 1.1, in which a bare `no` or
+/// `1_000` is not a string.
+pub fn yaml(value: &serde_json::Value) -> Result<String> {
+    let options = serde_saphyr::ser_options! { quote_all: true };
+    serde_saphyr::to_string_with_options(value, options).context(|| "write YAML".to_owned())
 }
 
 /// See [`Output::rows`].
@@ -182,51 +205,26 @@ fn new_table(header: &[Column]) -> Table {
 }
 
 fn show(text: &str) -> Result<()> {
-    print(&harmless(text))
-}
-
-/// A text without characters that a terminal obeys; colours stay.
-pub fn harmless(text: &str) -> String {
-    let (mut out, mut rest) = (String::with_capacity(text.len()), text);
-    while let Some(at) = rest.find(|c: char| c.is_control() && c != '\n') {
-        let (before, order) = rest.split_at(at);
-        out.push_str(before);
-        let colour = colour_length(order);
-        let length = colour.or(order.chars().next().map(char::len_utf8));
-        let (order, after) = order.split_at(length.unwrap_or_default());
-        out.push_str(if colour.is_some() { order } else { "\u{fffd}" });
-        rest = after;
-    }
-    out + rest
-}
-
-/// Bytes of an order for another colour at the beginning of a text (ECMA-48, 8.3.117: SGR).
-fn colour_length(text: &str) -> Option<usize> {
-    const BEGIN: &str = "\u{1b}[";
-    let numbers = text.strip_prefix(BEGIN)?;
-    let end = numbers.find(|c: char| !c.is_ascii_digit() && c != ';')?;
-    numbers[end..]
-        .starts_with('m')
-        .then_some(BEGIN.len() + end + 1)
+    print(&escape_lines(text))
 }
 
 fn print(text: &str) -> Result<()> {
-    let mut out = std::io::stdout().lock();
-    match writeln!(out, "{text}") {
-        // The reader of a pipe may have seen enough.
-        Err(e) if e.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
-        other => other.context(|| "write to standard output".to_owned()),
-    }
+    write(format!("{text}\n").as_bytes())
 }
 
-/// A cell.
+/// Writes bytes to standard output unchanged.
+pub fn write(bytes: &[u8]) -> Result<()> {
+    terminal::write(bytes).context(|| "write to standard output".to_owned())
+}
+
+/// A table cell of one line.
 pub fn cell(value: impl ToString) -> Cell {
-    Cell::new(value)
+    Cell::new(escape(&value.to_string()))
 }
 
 /// A cell that is green when all is well, red when not (colours only on a terminal).
 pub fn health(value: impl ToString, well: bool) -> Cell {
-    Cell::new(value).fg(if well { Color::Green } else { Color::Red })
+    cell(value).fg(if well { Color::Green } else { Color::Red })
 }
 
 /// The table wording for a node or disk state. JSON keeps the released names.
@@ -244,16 +242,19 @@ pub fn labels(labels: &std::collections::BTreeMap<String, String>) -> String {
         return "-".to_owned();
     }
     let pairs: Vec<String> = labels.iter().map(|(k, v)| format!("{k}={v}")).collect();
-    pairs.join(",")
+    escape(&pairs.join(","))
 }
 
-/// A time in UTC, as `2026-11-27 01:50:05`; `-` for none.
+/// A time in UTC, as `2026-11-27 01:50:05 UTC`; `-` for none.
 pub fn time(unix_ms: u64) -> String {
     i64::try_from(unix_ms)
         .ok()
         .filter(|ms| *ms > 0)
         .and_then(chrono::DateTime::from_timestamp_millis)
-        .map_or_else(|| "-".to_owned(), |time| time.format("%F %T").to_string())
+        .map_or_else(
+            || "-".to_owned(),
+            |time| time.format("%F %T UTC").to_string(),
+        )
 }
 
 /// An id's 16 bytes as text; empty for none.
@@ -270,16 +271,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_terminal_gets_no_orders_but_colours() {
-        let red = "\u{1b}[38;5;9mdown\u{1b}[0m\n";
-        assert_eq!(harmless(red), red);
-        // A title, a line that covers the one before, a clear screen; and the same begun by one character.
-        let path = "/dev/a\u{1b}]0;x\u{7}\rb\u{1b}[2J\u{9b}2Jü";
-        let shown = "/dev/a\u{fffd}]0;x\u{fffd}\u{fffd}b\u{fffd}[2J\u{fffd}2Jü";
-        assert_eq!(harmless(path), shown);
-    }
-
-    #[test]
     fn times_are_dates_in_utc() {
         for (seconds, text) in [
             (1, "1970-01-01 00:00:01"),
@@ -289,7 +280,7 @@ mod tests {
             (4_107_542_399, "2100-02-28 23:59:59"),
             (4_107_542_400, "2100-03-01 00:00:00"),
         ] {
-            assert_eq!(time(seconds * 1000), text);
+            assert_eq!(time(seconds * 1000), format!("{text} UTC"));
         }
         assert_eq!(time(0), "-");
         assert_eq!(time(u64::MAX), "-");

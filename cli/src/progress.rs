@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use ashlar_platform::input::duration;
 use ashlar_proto::ids::CHUNK_SIZE;
 use ashlar_proto::rpc::daemon as daemon_pb;
 use ashlar_proto::rpc::metadata as pb;
@@ -12,7 +13,6 @@ use tonic::Streaming;
 
 use crate::client::Metadata;
 use crate::error::{CliError, Result};
-use crate::parse;
 use crate::volume_state::{Redundancy, redundancy};
 
 /// Between two looks, unless the metadata tell of a change.
@@ -43,7 +43,7 @@ pub struct WaitArgs {
     /// The operation continues
     #[arg(
         long,
-        value_name = "DURATION", value_parser = parse::timeout_seconds,
+        value_name = "DURATION", value_parser = duration::timeout_seconds,
         default_value_t = 3600,
         requires = "wait"
     )]

@@ -9,9 +9,10 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use ashlar_platform::grpc::Security;
 use ashlar_platform::input::duration;
+use ashlar_platform::manual;
 use ashlar_platform::observe::Observer;
 use ashlar_platform::telemetry::{Started, Telemetry};
-use clap::Parser;
+use clap::{CommandFactory as _, Parser};
 use metadata_raft::raft::config::Tuning;
 use metadata_raft::server::{BackupOptions, Options, Running, TicketTimes};
 use metadata_raft::{audit_log, metrics};
@@ -26,7 +27,7 @@ const THREADS_LIMIT: Duration = Duration::from_secs(2);
 
 /// Run a member of Ashlar's metadata cluster, a Raft group of 1, 3 or 5 members.
 #[derive(Parser, Debug)]
-#[command(version)]
+#[command(name = "metadata-raft", version)]
 struct Arguments {
     /// Unique member id. Never reuse an id with an empty data directory.
     #[arg(long)]
@@ -149,6 +150,7 @@ enum BackupWorker {
 }
 
 fn main() -> anyhow::Result<()> {
+    manual::write_if_requested("ashlar-metadata-raft", Arguments::command);
     let arguments = Arguments::parse();
     let _telemetry = start_log(&arguments)?;
     ashlar_platform::descriptors::raise_limit();

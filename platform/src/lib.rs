@@ -21,6 +21,8 @@ pub mod http;
 #[cfg(feature = "identity")]
 pub mod identity;
 pub mod input;
+#[cfg(feature = "manual")]
+pub mod manual;
 pub mod mutants;
 #[cfg(feature = "observe")]
 pub mod observe;

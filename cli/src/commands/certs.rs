@@ -3,12 +3,15 @@
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use ashlar_platform::identity::{ANY, CA_FILE, CERTIFICATE_FILE, Identity, Validity};
+use ashlar_platform::identity::{ANY, CA_FILE, CERTIFICATE_FILE, DOMAIN, Identity, Validity};
+use ashlar_platform::input::file::read_config;
 use ashlar_proto::access::Role;
 use clap::{Args, Subcommand};
 use rustls::pki_types::CertificateDer;
+use rustls::pki_types::DnsName;
 use rustls::pki_types::pem::PemObject as _;
 use serde::Serialize;
+use x509_parser::extensions::GeneralName;
 
 use crate::certs::Authority;
 use crate::error::{CliError, Context as _, Result};
@@ -46,6 +49,9 @@ pub enum CertsCommand {
         /// '*']
         #[arg(long, value_name = "DIR")]
         out: Option<PathBuf>,
+        /// Add DNS names, such as the one that browsers use for the dashboard. Renewal keeps them
+        #[arg(long = "dns-name", value_name = "NAME", value_delimiter = ',', value_parser = alias)]
+        aliases: Vec<String>,
     },
     /// Show the identity and expiry of certificates
     Show {
@@ -121,6 +127,7 @@ pub fn run(command: &CertsCommand, output: Output) -> Result<()> {
             ca,
             days,
             out,
+            aliases,
         } => {
             let identity = identity(*role, name)?;
             let named = if name == ANY { "any" } else { name };
@@ -133,7 +140,7 @@ pub fn run(command: &CertsCommand, output: Output) -> Result<()> {
                 ))
                 .hint("renew it with `ashlar certs renew`, or choose another --out DIR"));
             }
-            Authority::open(&ca.directory)?.issue(&identity, days.days, &out, false)?;
+            Authority::open(&ca.directory)?.issue(&identity, aliases, days.days, &out, false)?;
             let view = look(&out.join(CERTIFICATE_FILE))?;
             output.done(
                 &view,
@@ -155,8 +162,8 @@ pub fn run(command: &CertsCommand, output: Output) -> Result<()> {
                 authority.check_trusted(directory)?;
             }
             for directory in directories {
-                let identity = owner(&directory.join(CERTIFICATE_FILE))?;
-                authority.issue(&identity, days.days, directory, !new_key)?;
+                let (identity, aliases) = names(&directory.join(CERTIFICATE_FILE))?;
+                authority.issue(&identity, &aliases, days.days, directory, !new_key)?;
             }
             show(directories, output)
         }
@@ -172,13 +179,36 @@ fn identity(role: Role, name: &str) -> Result<Identity> {
     })
 }
 
-fn first_certificate(path: &Path) -> Result<CertificateDer<'static>> {
-    CertificateDer::from_pem_file(path)
-        .context(|| format!("read a certificate from {}", path.display()))
+/// Parses `--dns-name`. A name in the cluster's own domain would be a second identity.
+fn alias(text: &str) -> std::result::Result<String, String> {
+    let name = text.trim().trim_end_matches('.').to_ascii_lowercase();
+    if DnsName::try_from(name.strip_prefix("*.").unwrap_or(&name)).is_err() {
+        return Err("expected a DNS name such as ashlar.example.com".to_owned());
+    }
+    if format!(".{name}").ends_with(&format!(".{DOMAIN}")) {
+        return Err(format!("names in {DOMAIN} are reserved for identities"));
+    }
+    Ok(name)
 }
 
-fn owner(path: &Path) -> Result<Identity> {
-    Identity::of(&first_certificate(path)?).context(|| format!("renew {}", path.display()))
+fn first_certificate(path: &Path) -> Result<CertificateDer<'static>> {
+    let doing = || format!("read a certificate from {}", path.display());
+    CertificateDer::from_pem_slice(&read_config(path).context(doing)?).context(doing)
+}
+
+/// The identity and the other DNS names of a certificate.
+fn names(path: &Path) -> Result<(Identity, Vec<String>)> {
+    let doing = || format!("renew {}", path.display());
+    let der = first_certificate(path)?;
+    let identity = Identity::of(&der).context(doing)?;
+    let (_, certificate) = x509_parser::parse_x509_certificate(&der).context(doing)?;
+    let extension = certificate.subject_alternative_name().context(doing)?;
+    let names = extension.iter().flat_map(|e| &e.value.general_names);
+    let aliases = names.filter_map(|name| match name {
+        GeneralName::DNSName(name) => alias(name).ok(),
+        _ => None,
+    });
+    Ok((identity, aliases.collect()))
 }
 
 fn look(path: &Path) -> Result<CertificateView> {

@@ -4,16 +4,16 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use ashlar_platform::input::duration;
 use clap::{Args, Subcommand};
 use rustix::process::Signal;
 use serde::Serialize;
 
-use crate::dev::cluster::{DevCluster, first_taken, free_ports};
-use crate::dev::process::Condition;
+use crate::dev::cluster::{DevCluster, check_space, first_taken, free_ports};
+use crate::dev::process::{self, Condition};
 use crate::dev::state::{DAEMONS_MAX, DISKS_MAX, MEMBERS_MAX, Name, Spec, State, admin_tls};
 use crate::error::{CliError, Context as _, Result};
 use crate::output::{Column, Output, cell, health};
-use crate::parse;
 use crate::size;
 
 /// Size of a disk unless said otherwise.
@@ -68,7 +68,7 @@ pub struct UpArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(MEMBERS_MAX)))]
     members: Option<u32>,
     /// Set the size of each disk [default: 4GiB]
-    #[arg(long, value_name = "SIZE", value_parser = size::parse)]
+    #[arg(long, value_name = "SIZE", value_parser = size::argument)]
     disk_size: Option<u64>,
     /// Create this many disks per storage daemon [default: 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(DISKS_MAX)))]
@@ -81,20 +81,20 @@ pub struct UpArgs {
     #[arg(long)]
     address: Option<IpAddr>,
     /// Replace a storage daemon's replicas after it has been offline for this long [default: 10m]
-    #[arg(long, value_name = "DURATION", value_parser = parse::seconds_at_least::<1>)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::seconds_at_least::<1>)]
     replace_after: Option<u64>,
     /// Move a replica of a volume with `local` placement to a node that has used the volume for
     /// this long [default: 10m]
-    #[arg(long, value_name = "DURATION", value_parser = parse::seconds_at_least::<1>)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::seconds_at_least::<1>)]
     local_after: Option<u64>,
     /// Scrub each volume at this interval; 0 disables automatic scrubs [default: 7d]
-    #[arg(long, value_name = "DURATION", value_parser = parse::seconds)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::seconds)]
     scrub_interval: Option<u64>,
     /// Enable mTLS with generated certificates
     #[arg(long)]
     tls: bool,
     /// Set the lifetime of data connection tickets, at least 10s [default: 1d]
-    #[arg(long, value_name = "DURATION", value_parser = parse::seconds_at_least::<10>)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::seconds_at_least::<10>)]
     ticket_lifetime: Option<u64>,
     /// Write each new disk file in full first, so that it performs like a used disk in benchmarks
     #[arg(long)]
@@ -103,10 +103,10 @@ pub struct UpArgs {
     #[arg(long, conflicts_with = "preallocate")]
     sparse: bool,
     /// Set the size of each new disk's write-ahead log [default: based on the disk size]
-    #[arg(long, value_name = "SIZE", value_parser = size::parse)]
+    #[arg(long, value_name = "SIZE", value_parser = size::argument)]
     log_size: Option<u64>,
     /// Wait at most this long for the cluster to become ready
-    #[arg(long, default_value_t = 30, value_name = "DURATION", value_parser = parse::timeout_seconds)]
+    #[arg(long, default_value_t = 30, value_name = "DURATION", value_parser = duration::timeout_seconds)]
     ready_timeout: u64,
 }
 
@@ -329,7 +329,13 @@ fn done(name: Name, result: &str, output: Output) -> Result<()> {
 }
 
 async fn up(args: &UpArgs, directory: &Path, output: Output) -> Result<()> {
-    let mut cluster = DevCluster::open_or_create(directory, |existing| args.spec(existing))?;
+    let mut cluster = DevCluster::open_or_create(directory, |existing| {
+        let spec = args.spec(existing)?;
+        if !args.sparse {
+            check_space(directory, &spec)?;
+        }
+        Ok(spec)
+    })?;
     cluster.preallocate = args.preallocate;
     cluster.sparse = args.sparse;
     cluster.log_bytes = args.log_size;
@@ -349,9 +355,11 @@ async fn up(args: &UpArgs, directory: &Path, output: Output) -> Result<()> {
     } else {
         format!(" --dir {}", for_shell(directory))
     };
+    let client = process::sibling("nbd-client").unwrap_or_else(|_| "nbd-client".into());
+    let client = client.file_name().unwrap_or_default().display();
     output.text(&format!(
         "\nReady ({started} processes started). Next:\n  eval \"$(ashlar{option} dev env)\"\n  ashlar pool create \
-         main\n  ashlar volume create first --size 1GiB\n  nbd-client serve --volume first --socket /tmp/first.sock"
+         main\n  ashlar volume create first --size 1GiB\n  {client} serve --volume first --socket /tmp/first.sock"
     ))
 }
 
@@ -450,7 +458,7 @@ async fn status(cluster: &DevCluster, output: Output) -> Result<()> {
         leader_id: leader,
         processes,
     };
-    if output.is_json() {
+    if output.is_structured() {
         return output.done(&view, "");
     }
     show_table(&view, output)

@@ -4,18 +4,18 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use ashlar_platform::input::labels::{Changes, Labels};
 use ashlar_platform::os::random::request_id;
 use ashlar_proto::rpc::{daemon as daemon_pb, metadata as pb};
 use clap::Subcommand;
 use comfy_table::Cell;
 use serde::Serialize;
 
-use super::Context;
 use super::maintenance::{self, DrainArgs, Target};
+use super::{Context, SelectorArgs};
 use crate::client::{disk_state, find_disk, find_living_disk};
 use crate::error::{CliError, Result};
 use crate::output::{self, Column, cell, health};
-use crate::parse::{LabelChange, parse_label, parse_label_change, split_labels};
 use crate::size;
 
 /// Subcommands of `ashlar disk`.
@@ -26,6 +26,8 @@ pub enum DiskCommand {
         /// List only the disks of this node (name or ID)
         #[arg(long)]
         node: Option<String>,
+        #[command(flatten)]
+        selector: SelectorArgs,
     },
     /// Add a block device or file to a node. A blank disk needs --format
     Add {
@@ -38,11 +40,11 @@ pub enum DiskCommand {
         #[arg(long)]
         format: bool,
         /// Create a file of this size, such as 100GiB (requires --format)
-        #[arg(long, value_parser = size::parse, requires = "format")]
+        #[arg(long, value_parser = size::argument, requires = "format")]
         size: Option<u64>,
-        /// Set a label for pool selectors (repeatable)
-        #[arg(long = "label", value_name = "NAME=VALUE", value_parser = parse_label)]
-        labels: Vec<(String, String)>,
+        /// Set labels for pool selectors, separated by commas (repeatable)
+        #[arg(long = "label", visible_alias = "labels", value_name = "NAME=VALUE", value_parser = Labels::parse)]
+        labels: Vec<Labels>,
     },
     /// Change the disk labels that pool selectors match. Existing replicas stay in place
     Label {
@@ -50,8 +52,8 @@ pub enum DiskCommand {
         disk: String,
         /// Set a label with NAME=VALUE, or remove it with NAME-. The label `media` (nvme, ssd or
         /// hdd) is detected unless set
-        #[arg(required = true, value_parser = parse_label_change)]
-        labels: Vec<LabelChange>,
+        #[arg(required = true, value_parser = Changes::parse)]
+        labels: Vec<Changes>,
     },
     /// Mark a disk unschedulable. Existing replicas stay in place
     Cordon {
@@ -83,7 +85,7 @@ pub enum DiskCommand {
         #[arg(long)]
         format: bool,
         /// Create a file of this size, such as 100GiB (requires --format)
-        #[arg(long, value_parser = size::parse, requires = "format")]
+        #[arg(long, value_parser = size::argument, requires = "format")]
         size: Option<u64>,
         #[command(flatten)]
         wait: DrainArgs,
@@ -190,7 +192,7 @@ impl DiskView {
 /// Runs a command.
 pub async fn run(command: &DiskCommand, context: &mut Context) -> Result<()> {
     match command {
-        DiskCommand::List { node } => list(node.as_deref(), context).await,
+        DiskCommand::List { node, selector } => list(node.as_deref(), selector, context).await,
         DiskCommand::Add {
             node,
             path,
@@ -202,7 +204,7 @@ pub async fn run(command: &DiskCommand, context: &mut Context) -> Result<()> {
                 path: path.clone(),
                 format: *format,
                 size_bytes: size.unwrap_or(0),
-                labels: labels.iter().cloned().collect(),
+                labels: Labels::collect(labels),
                 request_id: request_id(),
             };
             add(node, request, context).await
@@ -286,8 +288,9 @@ async fn wait_registered(id: &[u8], context: &mut Context) -> Result<()> {
     }
 }
 
-async fn list(node: Option<&str>, context: &mut Context) -> Result<()> {
+async fn list(node: Option<&str>, selector: &SelectorArgs, context: &mut Context) -> Result<()> {
     let mut disks = context.metadata.disks().await?;
+    disks.retain(|disk| selector.matches(&disk.labels));
     if let Some(name) = node {
         let node = context.metadata.node(name).await?;
         disks.retain(|d| d.node_id == node.node_id);
@@ -383,7 +386,7 @@ struct LabelledView {
     labels: BTreeMap<String, String>,
 }
 
-async fn label(text: &str, changes: &[LabelChange], context: &mut Context) -> Result<()> {
+async fn label(text: &str, changes: &[Changes], context: &mut Context) -> Result<()> {
     let disks = context.metadata.disks().await?;
     // Its daemon keeps them.
     let disk = find_living_disk(&disks, text)?;
@@ -392,7 +395,7 @@ async fn label(text: &str, changes: &[LabelChange], context: &mut Context) -> Re
         .node(&output::id_text(&disk.node_id))
         .await?;
     let mut daemon = context.metadata.daemon(&node.admin_address).await?;
-    let (set, remove) = split_labels(changes);
+    let (set, remove) = Changes::collect(changes);
     let request = daemon_pb::SetDiskLabelsRequest {
         disk_id: disk.disk_id.clone(),
         request_id: request_id(),

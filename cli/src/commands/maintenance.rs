@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use ashlar_platform::input::duration;
 use ashlar_platform::os::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use serde::Serialize;
@@ -10,7 +11,6 @@ use super::Context;
 use crate::client::Metadata;
 use crate::error::{CliError, Result};
 use crate::output;
-use crate::parse;
 use crate::progress::bar;
 use crate::size;
 
@@ -31,7 +31,7 @@ pub struct DrainArgs {
     /// The operation continues
     #[arg(
         long,
-        value_name = "DURATION", value_parser = parse::timeout_seconds,
+        value_name = "DURATION", value_parser = duration::timeout_seconds,
         default_value_t = 86_400,
         requires = "wait"
     )]

@@ -9,6 +9,7 @@ pub mod cluster;
 pub mod dashboard;
 pub mod dev;
 pub mod disk;
+pub mod doctor;
 mod maintenance;
 pub mod metadata;
 pub mod node;
@@ -19,10 +20,14 @@ pub mod scrub;
 pub mod snapshot;
 pub mod support_bundle;
 pub mod top;
+pub mod version;
 pub mod volume;
 
+use std::collections::HashMap;
 use std::io::IsTerminal as _;
 
+use ashlar_platform::input::labels::Selector;
+use clap::Args;
 use futures::future::LocalBoxFuture;
 
 use crate::client::Metadata;
@@ -36,6 +41,23 @@ pub struct Context {
     pub metadata: Metadata,
     /// The destination of results.
     pub output: Output,
+}
+
+/// The label filter of `list` commands.
+#[derive(Args, Debug)]
+pub struct SelectorArgs {
+    /// List only objects with matching labels, such as team=a,env!=prod,tier,!legacy
+    #[arg(short = 'l', long, value_parser = Selector::parse)]
+    selector: Vec<Selector>,
+}
+
+impl SelectorArgs {
+    /// Whether an object with these labels is listed.
+    pub fn matches(&self, labels: &HashMap<String, String>) -> bool {
+        self.selector
+            .iter()
+            .all(|selector| selector.matches(labels))
+    }
 }
 
 /// A running command. Boxing keeps all commands from compiling into one large future.

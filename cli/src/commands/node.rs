@@ -7,8 +7,8 @@ use ashlar_proto::rpc::metadata as pb;
 use clap::Subcommand;
 use serde::Serialize;
 
-use super::Context;
 use super::maintenance::{self, DrainArgs, Target};
+use super::{Context, SelectorArgs};
 use crate::error::Result;
 use crate::output::{self, Column, cell, health};
 
@@ -16,7 +16,7 @@ use crate::output::{self, Column, cell, health};
 #[derive(Subcommand, Debug)]
 pub enum NodeCommand {
     /// List nodes
-    List,
+    List(SelectorArgs),
     /// Show a node and its disks
     Show {
         /// Select the node by name or ID
@@ -105,7 +105,7 @@ impl NodeView {
 /// Runs a command.
 pub async fn run(command: &NodeCommand, context: &mut Context) -> Result<()> {
     match command {
-        NodeCommand::List => list(context).await,
+        NodeCommand::List(selector) => list(selector, context).await,
         NodeCommand::Show { node } => show(node, context).await,
         NodeCommand::Cordon { node } => {
             let node = Target::node(&context.metadata.node(node).await?);
@@ -138,12 +138,13 @@ async fn remove(name: &str, context: &mut Context) -> Result<()> {
     context.output.done(&NodeView::new(node), &sentence)
 }
 
-async fn list(context: &mut Context) -> Result<()> {
+async fn list(selector: &SelectorArgs, context: &mut Context) -> Result<()> {
     let nodes: Vec<NodeView> = context
         .metadata
         .nodes()
         .await?
         .into_iter()
+        .filter(|node| selector.matches(&node.labels))
         .map(NodeView::new)
         .collect();
     let header = [

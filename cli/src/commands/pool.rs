@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use ashlar_platform::input::labels::Labels;
 use ashlar_platform::os::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use clap::{Args, Subcommand, ValueEnum};
@@ -10,7 +11,6 @@ use serde::Serialize;
 use super::Context;
 use crate::error::{CliError, Result};
 use crate::output::{self, Column, cell};
-use crate::parse::parse_label;
 use crate::size;
 
 /// Subcommands of `ashlar pool`.
@@ -100,8 +100,8 @@ pub struct SpecArgs {
     failure_domain: Option<FailureDomain>,
     /// Use only disks that have this label, or whose node has it (repeatable) [default for a new
     /// pool: all disks]
-    #[arg(long = "selector", value_name = "NAME=VALUE", value_parser = parse_label)]
-    selector: Vec<(String, String)>,
+    #[arg(long = "selector", value_name = "NAME=VALUE", value_parser = Labels::parse)]
+    selector: Vec<Labels>,
     /// Clear the selector, so that the pool uses all disks
     #[arg(long, conflicts_with = "selector")]
     no_selector: bool,
@@ -123,7 +123,7 @@ impl SpecArgs {
             spec.set_failure_domain(domain.into());
         }
         if !self.selector.is_empty() {
-            spec.selector = self.selector.iter().cloned().collect();
+            spec.selector = Labels::collect(&self.selector);
         } else if self.no_selector {
             spec.selector.clear();
         }

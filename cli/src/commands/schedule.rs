@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use ashlar_backup::repository::storage;
+use ashlar_platform::input::labels::Labels;
+use ashlar_platform::input::url;
 use ashlar_platform::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use clap::builder::NonEmptyStringValueParser;
@@ -13,7 +15,6 @@ use serde::Serialize;
 use super::Context;
 use crate::error::{CliError, Context as _, Result};
 use crate::output::{self, Column, cell, health};
-use crate::parse::parse_label;
 
 /// Schedules.
 #[derive(Subcommand, Debug)]
@@ -54,15 +55,16 @@ pub enum ScheduleCommand {
 pub struct CreateArgs {
     /// Schedule name; snapshots are named NAME-DATE-TIME
     name: String,
-    /// Cron expression in UTC (minute, hour, day, month, weekday): "0 3 * * *" is daily at 03:00
+    /// Cron expression (minute, hour, day, month, weekday): "0 3 * * *" is daily at 03:00 UTC, and
+    /// "CRON_TZ=Europe/Berlin 0 3 * * *" at 03:00 in Berlin
     #[arg(long)]
     cron: String,
     /// Select this volume (name or id)
     #[arg(long, required_unless_present = "labels", conflicts_with = "labels")]
     volume: Option<String>,
     /// Select all volumes labelled NAME=VALUE at run time, as a consistency group (repeatable)
-    #[arg(long = "labels", visible_alias = "label", value_parser = parse_label)]
-    labels: Vec<(String, String)>,
+    #[arg(long = "labels", visible_alias = "label", value_parser = Labels::parse)]
+    labels: Vec<Labels>,
     /// Keep this many snapshots or backups per volume
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     keep: u32,
@@ -92,8 +94,8 @@ pub struct UpdateArgs {
     #[arg(long, conflicts_with = "labels")]
     volume: Option<String>,
     /// Select all volumes labelled NAME=VALUE at run time instead (repeatable)
-    #[arg(long = "labels", visible_alias = "label", value_parser = parse_label)]
-    labels: Vec<(String, String)>,
+    #[arg(long = "labels", visible_alias = "label", value_parser = Labels::parse)]
+    labels: Vec<Labels>,
     /// Keep this many snapshots or backups per volume; the next run deletes the others
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
@@ -171,7 +173,8 @@ impl ScheduleView {
             volume: given(&schedule.volume_name),
             labels: schedule.labels.clone().into_iter().collect(),
             keep: schedule.keep,
-            backup_to: given(&schedule.backup_url),
+            // A 0.1.0 leader does not redact it.
+            backup_to: given(&url::redact(&schedule.backup_url)),
             key_file: given(&schedule.backup_key_file),
             paused: schedule.paused,
             created_unix_ms: schedule.created_unix_ms,
@@ -249,7 +252,7 @@ async fn create(args: &CreateArgs, context: &mut Context) -> Result<()> {
         name: args.name.clone(),
         cron: args.cron.clone(),
         volume_id,
-        labels: args.labels.iter().cloned().collect(),
+        labels: Labels::collect(&args.labels),
         keep: args.keep,
         backup_url: args.backup_to.clone().unwrap_or_default(),
         backup_key_file: key_file,
@@ -284,7 +287,7 @@ async fn update(args: &UpdateArgs, context: &mut Context) -> Result<()> {
         name: args.schedule.clone(),
         cron: args.cron.clone().unwrap_or_default(),
         volume_id,
-        labels: args.labels.iter().cloned().collect(),
+        labels: Labels::collect(&args.labels),
         keep: args.keep.unwrap_or_default(),
     };
     let doing = format!("change the schedule {:?}", args.schedule);
@@ -314,7 +317,7 @@ async fn list(context: &mut Context) -> Result<()> {
     let views = found("", context).await?;
     let header = [
         Column::Left("name"),
-        Column::Left("cron (UTC)"),
+        Column::Left("cron"),
         Column::Left("volumes"),
         Column::Left("destination"),
         Column::Right("keep"),
@@ -347,7 +350,7 @@ async fn show(name: &str, context: &mut Context) -> Result<()> {
     let fields = [
         ("Schedule", view.name.clone()),
         ("Id", view.id.clone()),
-        ("Cron (UTC)", view.cron.clone()),
+        ("Cron", view.cron.clone()),
         ("Volumes", view.target()),
         ("Destination", view.what().to_owned()),
         (

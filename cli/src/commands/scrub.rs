@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use ashlar_platform::input::duration;
 use ashlar_platform::os::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use clap::{Args, Subcommand};
@@ -12,7 +13,6 @@ use super::Context;
 use crate::client::Metadata;
 use crate::error::{CliError, Kind, Result};
 use crate::output::{self, Column, cell, health};
-use crate::parse;
 use crate::progress::{STEPS, bar};
 use crate::size;
 
@@ -62,7 +62,7 @@ pub struct StartArgs {
     wait: bool,
     /// Stop waiting after this long, in seconds or with a unit such as 2h, and exit with code 5.
     /// The operation continues
-    #[arg(long, value_name = "DURATION", value_parser = parse::timeout_seconds, default_value_t = 24 * 3600, requires = "wait")]
+    #[arg(long, value_name = "DURATION", value_parser = duration::timeout_seconds, default_value_t = 24 * 3600, requires = "wait")]
     wait_timeout: u64,
 }
 

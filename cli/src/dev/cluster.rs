@@ -17,6 +17,7 @@ use crate::client::Metadata;
 use crate::dev::process::{self, Condition, ProcessRecord};
 use crate::dev::state::{Name, Spec, State, admin_tls, check_free, tls_directory};
 use crate::error::{CliError, Context as _, Result};
+use crate::size;
 
 /// Ports are looked for from here; below the kernel's range for outgoing connections (32768), so that a
 /// port stays free while its process is down.
@@ -69,7 +70,7 @@ fn make_certificates(directory: &Path, spec: &Spec) -> Result<()> {
     let admin = (Identity::new(Role::Admin, "admin"), admin_tls(directory));
     let all = spec.names().into_iter().map(process).chain([admin]);
     for (identity, place) in all.filter(|(_, place)| !place.exists()) {
-        authority.issue(&identity, CERTIFICATE_DAYS, &place, false)?;
+        authority.issue(&identity, &[], CERTIFICATE_DAYS, &place, false)?;
     }
     Ok(())
 }
@@ -272,10 +273,7 @@ impl DevCluster {
     /// The path of a disk file, which is made and formatted if it is not there. It is formatted under
     /// another name first, so that a half-formatted file is never taken for a disk.
     fn formatted_disk(&self, daemon: u32, disk: u32) -> Result<PathBuf> {
-        let path = self
-            .directory
-            .join("disks")
-            .join(format!("daemon-{daemon}-disk-{disk}.img"));
+        let path = disk_path(&self.directory, daemon, disk);
         if path.exists() {
             return Ok(path);
         }
@@ -500,6 +498,33 @@ impl DevCluster {
             .await
             .ok()
     }
+}
+
+fn disk_path(directory: &Path, daemon: u32, disk: u32) -> PathBuf {
+    directory.join(format!("disks/daemon-{daemon}-disk-{disk}.img"))
+}
+
+/// Checks that the file system has room for the disk files that do not exist yet.
+pub fn check_space(directory: &Path, spec: &Spec) -> Result<()> {
+    let disks_of =
+        |daemon| (1..=spec.disks_per_daemon).map(move |d| disk_path(directory, daemon, d));
+    let disks = (1..=spec.daemons).flat_map(disks_of);
+    let missing = disks.filter(|path| !path.exists()).count() as u64;
+    let needed = missing.saturating_mul(spec.disk_size_bytes);
+    let space = rustix::fs::statvfs(directory)
+        .context(|| format!("read the free space of {}", directory.display()))?;
+    let free = space.f_bavail.saturating_mul(space.f_frsize);
+    // A file system without a size limit, such as ramfs, reports no blocks.
+    if needed <= free || space.f_blocks == 0 {
+        return Ok(());
+    }
+    Err(CliError::conflict(format!(
+        "{missing} disk(s) need {} in {}, but only {} are free",
+        size::format(needed),
+        directory.display(),
+        size::format(free)
+    ))
+    .hint("use a smaller --disk-size, --sparse, or another --dir"))
 }
 
 /// Creates an empty file with the mode that `storage-daemon format` would give it.

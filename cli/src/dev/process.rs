@@ -137,16 +137,18 @@ impl ProcessRecord {
     }
 }
 
-/// Finds a program of this build: beside the running executable.
+/// Finds a program beside the running executable, under its installed name or its build name.
 pub fn sibling(program: &str) -> Result<PathBuf> {
     let own = std::env::current_exe().context(|| "find the running executable".to_owned())?;
-    let path = own.with_file_name(program);
-    if path.is_file() {
-        return Ok(path);
+    let path = own.with_file_name(format!("ashlar-{program}"));
+    let built = own.with_file_name(program);
+    if let Some(found) = [&path, &built].into_iter().find(|path| path.is_file()) {
+        return Ok(found.clone());
     }
     Err(
-        CliError::not_found(format!("{} is missing", path.display()))
-            .hint("install it beside `ashlar`; in a source checkout, run `make build`"),
+        CliError::not_found(format!("{} is missing", path.display())).hint(
+            "run `make build` or `make install`, or `cargo install` with `--features daemons`",
+        ),
     )
 }
 

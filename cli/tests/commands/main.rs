@@ -6,6 +6,8 @@ mod backups;
 mod cluster;
 mod connection;
 mod harness;
+mod input;
+mod input_files;
 mod maintenance;
 mod replicas;
 mod scrubs;

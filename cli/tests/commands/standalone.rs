@@ -38,6 +38,28 @@ fn completions_are_printed() {
 }
 
 #[test]
+fn a_closed_pipe_is_no_error() {
+    let directory = tempfile::tempdir().unwrap();
+    for line in ["completions bash", "version", "-o yaml version"] {
+        let (reader, writer) = std::io::pipe().unwrap();
+        drop(reader);
+        Outcome::of(ashlar(directory.path(), line).stdout(writer))
+            .exits(0)
+            .omits("panic");
+    }
+}
+
+#[test]
+fn a_development_cluster_that_cannot_fit_is_not_created() {
+    let directory = tempfile::tempdir().unwrap();
+    let run = |line| Outcome::of(&mut ashlar(directory.path(), line));
+    run("dev up --disk-size 1PiB")
+        .exits(4)
+        .reports("3 disk(s) need 3 PiB");
+    run("dev status").exits(3);
+}
+
+#[test]
 fn a_missing_development_cluster_counts_as_down() {
     run("dev down").exits(0);
     run("dev status").exits(3);

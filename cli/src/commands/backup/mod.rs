@@ -109,7 +109,8 @@ pub struct RepositoryArgs {
         long = "repository",
         visible_aliases = ["from", "to"],
         value_name = "URL",
-        env = "ASHLAR_BACKUP_REPOSITORY"
+        env = "ASHLAR_BACKUP_REPOSITORY",
+        hide_env_values = true
     )]
     url: String,
     /// File with the repository's key: 32 bytes, 64 hexadecimal digits, or a passphrase

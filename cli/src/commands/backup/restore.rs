@@ -1,20 +1,24 @@
 //! `ashlar backup restore`.
 
-use ashlar_backup::restore::{NewVolume, restore};
+use ashlar_backup::restore::{NewVolume, latest, restore};
+use ashlar_platform::input::labels::Labels;
 use clap::Args;
 use serde::Serialize;
 
 use super::{Bar, RepositoryArgs, termination};
 use crate::commands::Context;
 use crate::error::Result;
-use crate::parse::parse_label;
 use crate::{output, size};
 
 /// Arguments of `backup restore`.
 #[derive(Args, Debug)]
 pub struct RestoreArgs {
     /// Backup id or id prefix
-    backup: String,
+    #[arg(required_unless_present = "latest", conflicts_with = "latest")]
+    backup: Option<String>,
+    /// Restore the most recent backup of this volume (its name at backup time, or its id)
+    #[arg(long, value_name = "VOLUME")]
+    latest: Option<String>,
     /// The repository
     #[command(flatten)]
     repository: RepositoryArgs,
@@ -28,11 +32,11 @@ pub struct RestoreArgs {
     #[arg(long)]
     replicas: Option<u32>,
     /// Grow the new volume to this size, such as 20GiB [default: the original size]
-    #[arg(long, value_parser = size::parse)]
+    #[arg(long, value_parser = size::argument)]
     size: Option<u64>,
     /// Add or replace a label of the original volume, as NAME=VALUE (repeatable)
-    #[arg(long = "label", value_parser = parse_label)]
-    labels: Vec<(String, String)>,
+    #[arg(long = "label", visible_alias = "labels", value_parser = Labels::parse)]
+    labels: Vec<Labels>,
 }
 
 #[derive(Serialize)]
@@ -46,13 +50,20 @@ struct RestoredView {
 /// Runs the command.
 pub async fn run(args: &RestoreArgs, context: &mut Context) -> Result<()> {
     let repository = args.repository.open().await?;
-    let manifest = repository.backup(&args.backup).await?;
+    let manifest = match &args.latest {
+        Some(volume) => latest(&repository, volume).await?,
+        None => {
+            repository
+                .backup(args.backup.as_deref().unwrap_or_default())
+                .await?
+        }
+    };
     let new = NewVolume {
         name: args.volume.clone(),
         pool: args.pool.clone(),
         replicas: args.replicas,
         size_bytes: args.size,
-        labels: args.labels.clone(),
+        labels: Labels::collect(&args.labels),
     };
     let (cluster, bar) = (context.metadata.for_backup(), Bar::new("restore"));
     let volume = restore(&cluster, &repository, &manifest, &new, &bar, termination()?).await?;

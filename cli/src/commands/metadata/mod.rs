@@ -4,10 +4,11 @@
 
 mod recover;
 
-use std::io::{IsTerminal as _, Read as _, Write as _};
+use std::io::{IsTerminal as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use ashlar_platform::input;
 use ashlar_proto::rpc::metadata as pb;
 use clap::Subcommand;
 use metadata_raft::backup::{self, Backup};
@@ -23,6 +24,9 @@ use crate::size;
 
 /// Time for one part of the state, of which each has a megabyte: enough for a slow line, too.
 const PART_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Far more than the state of any cluster, which every member holds in memory.
+const BACKUP_BYTES_MAX: u64 = 2 << 30;
 
 /// Subcommands of `ashlar metadata`.
 #[derive(Subcommand, Debug)]
@@ -138,14 +142,9 @@ async fn save(file: &Path, context: &mut Context) -> Result<()> {
 }
 
 fn load(file: &Path) -> Result<Backup> {
-    let mut bytes = Vec::new();
-    let doing = || format!("read {}", file.display());
-    if file == Path::new("-") {
-        std::io::stdin().lock().read_to_end(&mut bytes)
-    } else {
-        std::fs::File::open(file).and_then(|mut f| f.read_to_end(&mut bytes))
-    }
-    .context(doing)?;
+    let bytes = input::file::open_or_stdin(file)
+        .and_then(|file| input::file::read_limited(file, backup::MAGIC, BACKUP_BYTES_MAX))
+        .context(|| format!("read {}", file.display()))?;
     let backup =
         backup::decode(&bytes).map_err(|e| CliError::error(format!("{}: {e}", file.display())))?;
     tracing::info!(made = %output::time(backup.created_unix_ms), "verified the metadata backup");

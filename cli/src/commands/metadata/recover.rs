@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use ashlar_platform::input;
 use ashlar_platform::os::random::request_id;
 use ashlar_proto::descriptor::VolumeDescriptor;
 use ashlar_proto::ids::{ClusterId, DiskId, Epoch, Incarnation, PoolId, SnapshotNumber, VolumeId};
@@ -171,8 +172,10 @@ impl Survey {
 
 /// Disks that no daemon serves, as they were written down.
 fn read_lists(files: &[PathBuf]) -> Result<Vec<daemon_pb::DiskReplicas>> {
+    const LIST_BYTES_MAX: u64 = 512 << 20;
     let read = |file: &PathBuf| {
-        let bytes = std::fs::read(file).context(|| format!("read {}", file.display()))?;
+        let bytes = input::file::read(file, LIST_BYTES_MAX)
+            .context(|| format!("read {}", file.display()))?;
         replica_list::decode(&bytes).map_err(|e| CliError::error(format!("{} {e}", file.display())))
     };
     files.iter().map(read).collect()
@@ -523,7 +526,7 @@ pub async fn run(args: &RecoverArgs, backup: Option<&Backup>, context: &mut Cont
     let consent = consent(args, &first.outcomes)?;
     let plan = make(&survey.disks, Epoch(0), &consent)?;
     let mut view = RecoveryView::new(cluster, &survey, &plan);
-    if !context.output.is_json() {
+    if !context.output.is_structured() {
         show(&view, context)?;
     }
     let taken = view.volumes.iter().filter(|v| v.taken).count();
@@ -542,7 +545,7 @@ pub async fn run(args: &RecoverArgs, backup: Option<&Backup>, context: &mut Cont
          volumes are fenced and get I/O errors"
     );
     let confirmed = confirm_that(&doing, "recover", args.yes);
-    if confirmed.is_err() && context.output.is_json() {
+    if confirmed.is_err() && context.output.is_structured() {
         context.output.done(&view, "")?;
     }
     confirmed?;

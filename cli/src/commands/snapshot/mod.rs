@@ -7,15 +7,15 @@ mod revert;
 
 use std::collections::BTreeMap;
 
+use ashlar_platform::input::labels::Labels;
 use ashlar_platform::os::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
-use super::Context;
+use super::{Context, SelectorArgs};
 use crate::error::{CliError, Result};
 use crate::output::{self, Column, cell, health};
-use crate::parse::parse_label;
 use crate::size;
 
 /// Subcommands of `ashlar snapshot`.
@@ -31,6 +31,8 @@ pub enum SnapshotCommand {
         /// List only the snapshots in this group
         #[arg(long)]
         group: Option<String>,
+        #[command(flatten)]
+        selector: SelectorArgs,
     },
     /// Show a snapshot
     Show {
@@ -67,9 +69,9 @@ pub struct CreateArgs {
     /// Name the snapshot group [default: NAME for several volumes, no group for one]
     #[arg(long)]
     group: Option<String>,
-    /// Set a label (repeatable)
-    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = parse_label)]
-    labels: Vec<(String, String)>,
+    /// Set labels, separated by commas (repeatable)
+    #[arg(long = "label", visible_alias = "labels", value_name = "NAME=VALUE", value_parser = Labels::parse)]
+    labels: Vec<Labels>,
 }
 
 /// Arguments of `snapshot delete`.
@@ -168,9 +170,11 @@ impl SnapshotView {
 pub async fn run(command: &SnapshotCommand, context: &mut Context) -> Result<()> {
     match command {
         SnapshotCommand::Create(args) => create(args, context).await,
-        SnapshotCommand::List { volume, group } => {
-            list(volume.as_deref(), group.as_deref(), context).await
-        }
+        SnapshotCommand::List {
+            volume,
+            group,
+            selector,
+        } => list(volume.as_deref(), group.as_deref(), selector, context).await,
         SnapshotCommand::Show { snapshot } => show(snapshot, context).await,
         SnapshotCommand::Extents { snapshot } => diff::extents(snapshot, context).await,
         SnapshotCommand::Diff { base, snapshot } => diff::diff(base, snapshot, context).await,
@@ -228,7 +232,7 @@ async fn create(args: &CreateArgs, context: &mut Context) -> Result<()> {
                 args.name.clone()
             },
             volume_id: volume.volume_id,
-            labels: args.labels.iter().cloned().collect(),
+            labels: Labels::collect(&args.labels),
         });
     }
     let group = args.group.as_ref().or(several.then_some(&args.name));
@@ -265,13 +269,19 @@ async fn create(args: &CreateArgs, context: &mut Context) -> Result<()> {
     context.output.done(&views, &sentence)
 }
 
-async fn list(volume: Option<&str>, group: Option<&str>, context: &mut Context) -> Result<()> {
+async fn list(
+    volume: Option<&str>,
+    group: Option<&str>,
+    selector: &SelectorArgs,
+    context: &mut Context,
+) -> Result<()> {
     let mut request = pb::ListSnapshotsRequest::default();
     if let Some(name) = volume {
         request.volume_id = volume_or_deleted(name, context).await?;
     }
     request.group_name = group.unwrap_or_default().to_owned();
-    let found = context.metadata.snapshots(request).await?;
+    let mut found = context.metadata.snapshots(request).await?;
+    found.retain(|snapshot| selector.matches(&snapshot.labels));
     let views: Vec<_> = found.iter().map(SnapshotView::new).collect();
     let header = [
         Column::Left("name"),

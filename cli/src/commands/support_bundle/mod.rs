@@ -121,7 +121,8 @@ pub fn run(args: &SupportArgs, source: Source<'_>, output: Output) -> Result<()>
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let seconds = now.unwrap_or_default().as_secs();
     let path = args.to.clone().unwrap_or_else(|| {
-        let time = crate::output::time(seconds * 1000).replace([' ', ':'], "-");
+        let time = crate::output::time(seconds * 1000);
+        let time = time.trim_end_matches(" UTC").replace([' ', ':'], "-");
         PathBuf::from(format!("ashlar-support-{time}.tar.zst"))
     });
     let archive = Archive::create(&path, seconds);

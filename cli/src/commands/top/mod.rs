@@ -11,6 +11,8 @@ use std::io::{self, IsTerminal as _};
 use std::pin::pin;
 use std::time::Duration;
 
+use ashlar_platform::input::duration;
+
 use self::sample::{Sample, Sort, VOLUMES_MAX};
 use self::screen::{Action, Screen};
 use self::table::Grid;
@@ -18,7 +20,6 @@ use self::terminal::Terminal;
 use super::Context;
 use crate::client::Metadata;
 use crate::error::{Context as _, Result};
-use crate::parse;
 
 /// Arguments of `top`.
 #[derive(clap::Args, Debug)]
@@ -41,7 +42,7 @@ pub struct TopArgs {
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=VOLUMES_MAX))]
     limit: u64,
     /// Refresh at this interval, in seconds or with a unit such as 1m
-    #[arg(long, value_name = "DURATION", default_value_t = 2, value_parser = parse::seconds_at_least::<1>)]
+    #[arg(long, value_name = "DURATION", default_value_t = 2, value_parser = duration::seconds_at_least::<1>)]
     interval: u64,
 }
 
@@ -49,7 +50,7 @@ pub struct TopArgs {
 pub async fn run(args: &TopArgs, context: &mut Context) -> Result<()> {
     let Context { metadata, output } = context;
     let sample = Sample::fetch(metadata, args.sort, &args.filter, args.limit).await?;
-    if output.is_json() {
+    if output.is_structured() {
         return output.done(&sample, "");
     }
     if args.once || !io::stdout().is_terminal() {

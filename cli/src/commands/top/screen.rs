@@ -1,5 +1,6 @@
 //! The state of the live view: key handling and rendering, without I/O.
 
+use ashlar_platform::terminal::escape;
 use ratatui::Frame;
 use ratatui::crossterm::event::{Event, KeyCode, KeyModifiers};
 use ratatui::layout::{Constraint, Layout};
@@ -8,7 +9,7 @@ use ratatui::text::Line;
 use ratatui::widgets::{Paragraph, Wrap};
 
 use super::sample::{Sample, Sort};
-use super::table::{Grid, printable, rates};
+use super::table::{Grid, rates};
 use crate::error::Result;
 
 const SORT_KEYS: [(char, Sort); 5] = [
@@ -87,7 +88,7 @@ impl Screen {
         let sample = match &self.sample {
             Ok(sample) => sample,
             Err(error) => {
-                let text = printable(&format!("{error} (retrying)"));
+                let text = escape(&format!("{error} (retrying)"));
                 return frame.render_widget(wrapped(text).red(), body);
             }
         };
@@ -218,7 +219,7 @@ mod tests {
     #[test]
     fn control_characters_do_not_reach_the_terminal() {
         let text = render(&busy("data\x1b[31m"), 80, 24);
-        assert!(text.contains("data[31m") && !text.contains('\x1b'));
+        assert!(text.contains(r"data\u{1b}[31m") && !text.contains('\x1b'));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! Invariant: no value is truncated. A long name gets lines of its own, as in `df`. All columns fit
 //! in 80 characters; a narrower terminal loses whole columns from the right.
 
+use ashlar_platform::terminal::escape;
 use metadata_raft::dashboard::view::Rates;
 use ratatui::layout::Rect;
 use ratatui::style::Stylize as _;
@@ -31,7 +32,7 @@ impl Grid {
             let activity = &volume.activity;
             let [reads, writes, read, written] = rates(activity);
             [
-                printable(&volume.name),
+                escape(&volume.name),
                 format!("{:?}", volume.health).to_lowercase(),
                 reads,
                 writes,
@@ -57,8 +58,8 @@ impl Grid {
             let disk = &row.disk;
             let [reads, writes, read, written] = rates(&disk.activity);
             [
-                printable(&format!("{}:{}", row.node, disk.path)),
-                printable(output::liveness(&disk.state)),
+                escape(&format!("{}:{}", row.node, disk.path)),
+                escape(output::liveness(&disk.state)),
                 reads,
                 writes,
                 read,
@@ -146,11 +147,6 @@ pub fn rates(rates: &Rates) -> [String; 4] {
         size::format(rates.read_bytes_per_second as u64),
         size::format(rates.write_bytes_per_second as u64),
     ]
-}
-
-/// Removes control characters from text that arrived over the network.
-pub fn printable(text: &str) -> String {
-    text.replace(char::is_control, "")
 }
 
 fn row<'a>(values: &[&'a str]) -> Row<'a> {

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use ashlar_platform::input::duration;
 use ashlar_platform::os::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use clap::Args;
@@ -9,7 +10,6 @@ use serde::Serialize;
 
 use crate::commands::Context;
 use crate::error::{CliError, Result};
-use crate::parse;
 use crate::{output, progress};
 
 /// Pause between two looks.
@@ -30,7 +30,7 @@ pub struct MigrateArgs {
     /// The operation continues
     #[arg(
         long,
-        value_name = "DURATION", value_parser = parse::timeout_seconds,
+        value_name = "DURATION", value_parser = duration::timeout_seconds,
         default_value_t = 86400,
         requires = "wait"
     )]

@@ -11,15 +11,15 @@ mod space;
 mod usage;
 mod view;
 
+use ashlar_platform::input::labels::Labels;
 use ashlar_platform::os::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
 use self::view::VolumeView;
-use super::{Context, pool, snapshot};
+use super::{Context, SelectorArgs, pool, snapshot};
 use crate::error::{CliError, Result};
-use crate::parse::parse_label;
 use crate::progress::{WaitArgs, wait_in_sync};
 use crate::volume_state::primary;
 use crate::{output, size};
@@ -34,6 +34,8 @@ pub enum VolumeCommand {
         /// List only the volumes in this pool
         #[arg(long)]
         pool: Option<String>,
+        #[command(flatten)]
+        selector: SelectorArgs,
     },
     /// Show a volume with its replicas and snapshots
     Show {
@@ -45,7 +47,7 @@ pub enum VolumeCommand {
         /// Select the volume by name or ID
         volume: String,
         /// Expand to this size, such as 20GiB
-        #[arg(value_parser = size::parse)]
+        #[arg(value_parser = size::argument)]
         size: u64,
     },
     /// Delete a detached volume. Its snapshots, and any data that snapshots or clones reference,
@@ -92,7 +94,7 @@ pub struct CreateArgs {
     /// Name the new volume
     name: String,
     /// Set the size, such as 10GiB [default for a clone: the source's size]
-    #[arg(long, value_parser = size::parse, required_unless_present_any = ["from_snapshot", "from_volume"])]
+    #[arg(long, value_parser = size::argument, required_unless_present_any = ["from_snapshot", "from_volume"])]
     size: Option<u64>,
     #[command(flatten)]
     source: clone::SourceArgs,
@@ -115,9 +117,9 @@ pub struct CreateArgs {
     /// Place one replica on this node if possible
     #[arg(long, value_name = "NODE")]
     preferred_node: Option<String>,
-    /// Set a label (repeatable)
-    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = parse_label)]
-    labels: Vec<(String, String)>,
+    /// Set labels, separated by commas (repeatable)
+    #[arg(long = "label", visible_alias = "labels", value_name = "NAME=VALUE", value_parser = Labels::parse)]
+    labels: Vec<Labels>,
     #[command(flatten)]
     wait: WaitArgs,
 }
@@ -126,7 +128,9 @@ pub struct CreateArgs {
 pub fn run<'a>(command: &'a VolumeCommand, context: &'a mut Context) -> super::Running<'a> {
     match command {
         VolumeCommand::Create(args) => Box::pin(create(args, context)),
-        VolumeCommand::List { pool } => Box::pin(view::list(pool.as_deref(), context)),
+        VolumeCommand::List { pool, selector } => {
+            Box::pin(view::list(pool.as_deref(), selector, context))
+        }
         VolumeCommand::Show { volume } => Box::pin(view::show(volume, context)),
         VolumeCommand::Resize { volume, size } => Box::pin(resize(volume, *size, context)),
         VolumeCommand::Delete { volume, yes } => Box::pin(delete(volume, *yes, context)),
@@ -160,7 +164,7 @@ async fn create(args: &CreateArgs, context: &mut Context) -> Result<()> {
         replicas: args.replicas.unwrap_or(0),
         min_replicas: args.min_replicas.unwrap_or(0),
         groups: args.groups.unwrap_or(0),
-        labels: args.labels.iter().cloned().collect(),
+        labels: Labels::collect(&args.labels),
         preferred_node: args.preferred_node.clone().unwrap_or_default(),
         source,
         limits: args.limits.of_new(),

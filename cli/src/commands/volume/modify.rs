@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use ashlar_platform::input::duration;
+use ashlar_platform::input::labels::Changes;
 use ashlar_platform::os::random::request_id;
 use ashlar_proto::limits::Limits;
 use ashlar_proto::placement::Placement;
@@ -12,7 +14,6 @@ use serde::Serialize;
 use super::VolumeView;
 use crate::commands::Context;
 use crate::error::{CliError, Result};
-use crate::parse::{LabelChange, parse_label_change, split_labels};
 use crate::{output, size};
 
 /// What people write for no limit; 0 is the same.
@@ -27,14 +28,14 @@ pub struct LimitArgs {
     /// Limit write IOPS; `none` or 0 means unlimited
     #[arg(long, value_name = "N", value_parser = iops)]
     write_iops: Option<u64>,
-    /// Limit bytes read per second, such as 100MiB; `none` or 0 means unlimited
+    /// Limit bytes read per second, such as 100MiB/s; `none` or 0 means unlimited
     #[arg(long, value_name = "SIZE", value_parser = bandwidth)]
     read_bandwidth: Option<u64>,
-    /// Limit bytes written per second, such as 100MiB; `none` or 0 means unlimited
+    /// Limit bytes written per second, such as 100MiB/s; `none` or 0 means unlimited
     #[arg(long, value_name = "SIZE", value_parser = bandwidth)]
     write_bandwidth: Option<u64>,
     /// Accumulate up to this many seconds of unused QoS allowance for bursts [default: 1]
-    #[arg(long, value_name = "SECONDS")]
+    #[arg(long, value_name = "SECONDS", value_parser = duration::seconds_u32::<0>)]
     burst_seconds: Option<u32>,
 }
 
@@ -64,8 +65,8 @@ pub struct LabelArgs {
     volume: String,
     /// Set a label with NAME=VALUE, or remove it with NAME-. Labels that start with `csi.` belong
     /// to the CSI driver and cannot be changed
-    #[arg(required = true, value_parser = parse_label_change)]
-    labels: Vec<LabelChange>,
+    #[arg(required = true, value_parser = Changes::parse)]
+    labels: Vec<Changes>,
 }
 
 fn placement(text: &str) -> std::result::Result<Placement, String> {
@@ -84,7 +85,7 @@ fn iops(text: &str) -> std::result::Result<u64, String> {
 fn bandwidth(text: &str) -> std::result::Result<u64, String> {
     match text {
         NONE => Ok(0),
-        text => size::parse(text),
+        text => size::rate_argument(text),
     }
 }
 
@@ -187,7 +188,7 @@ pub async fn set(args: &SetArgs, context: &mut Context) -> Result<()> {
 /// Runs `volume label`.
 pub async fn label(args: &LabelArgs, context: &mut Context) -> Result<()> {
     let volume = context.metadata.volume(&args.volume).await?;
-    let (set, remove) = split_labels(&args.labels);
+    let (set, remove) = Changes::collect(&args.labels);
     let request = pb::SetVolumeLabelsRequest {
         request_id: request_id(),
         volume_id: volume.volume_id,

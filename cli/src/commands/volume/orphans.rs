@@ -42,7 +42,7 @@ const ATTEMPTS_MAX: u32 = 100;
 /// Arguments of `volume orphans`.
 #[derive(Args, Debug)]
 pub struct OrphansArgs {
-    /// Exclude the volumes in this output of `kubectl get pv -o json`, or - for standard input.
+    /// Exclude the volumes in this output of `kubectl get pv -o json` (or yaml), or - for standard input.
     /// Repeat for every Kubernetes cluster that uses this Ashlar cluster
     #[arg(long = "pv-list", value_name = "FILE")]
     lists: Vec<String>,

@@ -5,8 +5,9 @@ use clap::{Args, ValueEnum};
 use serde_json::{Map, Value, json};
 
 use crate::commands::Context;
-use crate::error::{CliError, Context as _, Result};
+use crate::error::{CliError, Result};
 use crate::output;
+use crate::output::yaml;
 
 /// The driver's name where nobody chose another.
 pub const DRIVER: &str = "csi.ashlar.io";
@@ -225,13 +226,6 @@ fn quantity(bytes: u64) -> String {
         || bytes.to_string(),
         |(unit, shift)| format!("{}{unit}", bytes >> shift),
     )
-}
-
-/// Renders YAML with every string quoted: Kubernetes parses YAML 1.1, in which a bare `no` or
-/// `1_000` is not a string.
-fn yaml(value: &Value) -> Result<String> {
-    let options = serde_saphyr::ser_options! { quote_all: true };
-    serde_saphyr::to_string_with_options(value, options).context(|| "write YAML".to_owned())
 }
 
 #[cfg(test)]

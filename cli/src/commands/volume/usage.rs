@@ -23,7 +23,7 @@ pub struct UsageArgs {
     /// Group by the values of this label, such as team [default: group by pool only]
     #[arg(long, value_name = "LABEL")]
     by: Option<String>,
-    /// Read the label from the claims in this output of `kubectl get pvc -A -o json`, or - for
+    /// Read the label from the claims in this output of `kubectl get pvc -A -o json` (or yaml), or - for
     /// standard input. Repeat for every Kubernetes cluster that uses this Ashlar cluster
     #[arg(long = "pvc-list", value_name = "FILE", requires = "by")]
     lists: Vec<String>,

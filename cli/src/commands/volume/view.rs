@@ -8,9 +8,9 @@ use serde::Serialize;
 use super::clone::{self, FlattenView, ParentView};
 use super::migrate::MigrationView;
 use super::{handover, modify, publish};
-use crate::commands::Context;
 use crate::commands::replica::promote;
 use crate::commands::snapshot::{self, SnapshotView};
+use crate::commands::{Context, SelectorArgs};
 use crate::error::Result;
 use crate::output::{self, Column, cell, health};
 use crate::size;
@@ -188,8 +188,13 @@ impl VolumeView {
 }
 
 /// Runs `volume list`.
-pub async fn list(pool: Option<&str>, context: &mut Context) -> Result<()> {
+pub async fn list(
+    pool: Option<&str>,
+    selector: &SelectorArgs,
+    context: &mut Context,
+) -> Result<()> {
     let mut volumes = context.metadata.volumes().await?;
+    volumes.retain(|volume| selector.matches(&volume.labels));
     if let Some(pool) = pool {
         volumes.retain(|v| v.pool == pool);
     }

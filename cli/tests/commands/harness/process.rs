@@ -80,5 +80,5 @@ impl Outcome {
 /// A JSON timestamp in milliseconds, as tables show it.
 pub fn table_time(unix_ms: &Value) -> String {
     let time = chrono::DateTime::from_timestamp(unix_ms.as_i64().unwrap() / 1000, 0);
-    time.unwrap().naive_utc().to_string()
+    time.unwrap().to_string()
 }

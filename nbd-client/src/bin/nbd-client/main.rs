@@ -8,6 +8,7 @@ mod stats;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
+use ashlar_platform::manual;
 use ashlar_platform::telemetry::Telemetry;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use nbd_client::node::command;
@@ -20,7 +21,7 @@ use crate::stats::{StatsArgs, run_stats};
 
 /// Serve Ashlar volumes over NBD and attach them as block devices.
 #[derive(Parser, Debug)]
-#[command(version, about)]
+#[command(name = "nbd-client", version)]
 struct Arguments {
     /// Set the log level (error, warn, info, debug, trace) or a filter such as `nbd_client=debug`.
     #[arg(long, global = true, env = "ASHLAR_LOG", default_value = "info")]
@@ -46,6 +47,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    manual::write_if_requested("ashlar-nbd-client", Arguments::command);
     let matches = Arguments::command().get_matches();
     let result = Arguments::from_arg_matches(&matches)
         .map_err(anyhow::Error::from)

@@ -7,19 +7,21 @@ mod tools;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use ashlar_platform::manual;
 use ashlar_platform::telemetry::Telemetry;
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use storage_daemon::readiness;
 
 use crate::discover::{Discover, discover_disks};
 use crate::serve::Serve;
 use crate::tools::{
-    Check, Format, Inspect, Replicas, check_disk, format, inspect_disk, list_replicas,
+    Check, Format, Inspect, Probe, Replicas, check_disk, format, inspect_disk, list_replicas,
+    probe_disk,
 };
 
 /// Serve a node's disks to an Ashlar cluster.
 #[derive(Parser)]
-#[command(version, about)]
+#[command(name = "storage-daemon", version)]
 struct Cli {
     /// Set the log level, or a filter such as `info,storage_daemon=debug`.
     #[arg(long, global = true, env = "ASHLAR_LOG", default_value = "info")]
@@ -40,6 +42,8 @@ enum Command {
     Ready(Ready),
     /// Format a blank file or device as an Ashlar disk.
     Format(Format),
+    /// Show whether a disk is blank, an Ashlar disk or holds other data. Nothing is written.
+    Probe(Probe),
     /// Show the on-disk structures of a disk, without a daemon.
     Inspect(Inspect),
     /// Check the consistency of an unserved disk. Exit with 1 if there are problems.
@@ -57,6 +61,7 @@ struct Ready {
 }
 
 fn main() -> ExitCode {
+    manual::write_if_requested("ashlar-storage-daemon", Cli::command);
     let cli = Cli::parse();
     let telemetry = cli.telemetry.start("storage-daemon", &cli.log, None);
     let outcome = telemetry
@@ -68,6 +73,7 @@ fn main() -> ExitCode {
             Command::Ready(arguments) => readiness::probe(&arguments.socket)
                 .map_err(|reason| anyhow::anyhow!("not ready: {reason}")),
             Command::Format(arguments) => format(&arguments),
+            Command::Probe(arguments) => probe_disk(&arguments),
             Command::Inspect(arguments) => inspect_disk(&arguments),
             Command::Check(arguments) => check_disk(&arguments),
             Command::Replicas(arguments) => list_replicas(&arguments),

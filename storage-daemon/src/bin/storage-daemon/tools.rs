@@ -1,20 +1,21 @@
-//! The offline subcommands: `format`, `inspect`, `check` and `replicas`.
+//! The offline subcommands: `format`, `probe`, `inspect`, `check` and `replicas`.
 
 use std::path::PathBuf;
 
 use anyhow::Context as _;
+use ashlar_platform::disk::{DiskFile, OpenOptions};
 use ashlar_platform::input::size;
 use ashlar_platform::terminal;
 use ashlar_proto::replica_list;
 use clap::{Args, ValueEnum};
-use storage_daemon::disk_file;
+use storage_daemon::disk_file::{self, Contents};
 use storage_daemon::tools::{self, check, inspect};
 
 #[derive(Args)]
 pub(super) struct Format {
     /// Use this file or block device.
     disk: PathBuf,
-    /// Create or grow the file to this size, in bytes or with KiB, MiB, GiB or TiB.
+    /// Create or grow the file to this size, such as 100GiB.
     #[arg(long, value_parser = size::argument)]
     size: Option<u64>,
     /// Format even if the disk is not blank, destroying its data.
@@ -27,6 +28,12 @@ pub(super) struct Format {
     /// Reserve this many replica slots. The default depends on the disk size.
     #[arg(long)]
     replicas: Option<u32>,
+}
+
+#[derive(Args)]
+pub(super) struct Probe {
+    /// Use this file or block device.
+    disk: PathBuf,
 }
 
 #[derive(Args)]
@@ -85,6 +92,22 @@ pub(super) fn format(arguments: &Format) -> anyhow::Result<()> {
         geometry.slot_count,
     ))?;
     Ok(())
+}
+
+/// Prints `blank`, `foreign` or `ashlar DISK-ID`. It takes no lock, so the disk may be in use.
+pub(super) fn probe_disk(arguments: &Probe) -> anyhow::Result<()> {
+    let options = OpenOptions {
+        write: false,
+        direct: true,
+        exclusive: false,
+    };
+    let line = match disk_file::contents(&DiskFile::open(&arguments.disk, options)?)? {
+        Contents::Blank => "blank".to_owned(),
+        Contents::Foreign => "foreign".to_owned(),
+        Contents::Ashlar(superblock) => format!("ashlar {}", superblock.disk),
+        Contents::Damaged(error) => anyhow::bail!("unreadable Ashlar superblock: {error}"),
+    };
+    Ok(terminal::print(&line)?)
 }
 
 pub(super) fn inspect_disk(arguments: &Inspect) -> anyhow::Result<()> {
