@@ -10,13 +10,24 @@ CLUSTER = $(TARGET)/debug/ashlar-kubernetes --tools "$$(.ci/install-go-tools.sh 
 CONTENDERS = --baseline $(TARGET)/baseline $$([ ! -d $(TARGET)/ceph ] || echo --ceph $(TARGET)/ceph)
 
 .DEFAULT_GOAL := help
-.PHONY: help build demo check test test-long docs sim fuzz chaos kubernetes conformance kubernetes-setup bench bench-quick bench-setup bench-csi images fmt clean-dev
+.PHONY: help build install uninstall deb demo check test test-long docs sim fuzz chaos kubernetes conformance kubernetes-setup bench bench-quick bench-setup bench-csi images fmt clean-dev
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
 
 build: ## Build the release binaries into target/release
 	$(CARGO) build --release --locked $(PROGRAMS)
+
+# It does not build, because root usually has no Rust toolchain.
+install: ## Install what `make build` built under PREFIX (default /usr/local), with man pages and systemd units
+	@packaging/install.sh $(BIN)
+
+uninstall: ## Remove what `make install` installed
+	@packaging/install.sh --uninstall
+
+deb: build ## Build a Debian package in target/deb
+	@.ci/install-tools.sh install dpkg-dev binutils
+	@packaging/deb.sh $(BIN) $(TARGET)/deb
 
 demo: ## Run fio on a replicated volume while killing a daemon and the metadata leader
 	$(CARGO) build --release --locked $(DEMO_PROGRAMS)

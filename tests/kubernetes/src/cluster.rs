@@ -92,6 +92,19 @@ impl Cluster {
         command
     }
 
+    /// Runs `kubectl ashlar`, with the plugin of the release build.
+    pub fn plugin(&self, line: &str) -> String {
+        let own = std::env::current_exe().unwrap();
+        let release = own.parent().unwrap().with_file_name("release");
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        let path = [release, self.prepared("bin")]
+            .into_iter()
+            .chain(std::env::split_paths(&path));
+        let mut command = self.tool("kubectl");
+        command.env("PATH", std::env::join_paths(path).unwrap());
+        run(command.arg("ashlar").args(line.split_whitespace()))
+    }
+
     /// kubectl in the namespace of the workloads.
     pub fn kubectl(&self) -> Kubectl<'_> {
         Kubectl {

@@ -195,11 +195,8 @@ fn back_up(release: &Release<'_>) {
     let claim = cluster.kubectl().get("pvc/first");
     let volume = text(&claim["spec"]["volumeName"]);
     let repository = "s3://bucket/ashlar --key-file=/etc/ashlar/backup/key";
-    let backup = |line: String| {
-        release.system.run(&format!(
-            "exec deploy/ashlar-backup -c toolbox -- ashlar backup {line}"
-        ))
-    };
+    assert!(cluster.plugin("volume ls").contains(volume));
+    let backup = |line: String| cluster.plugin(&format!("backup {line}"));
     backup(format!("create --volume {volume} --to {repository}"));
     let backups = backup(format!("list --from {repository}"));
     assert!(backups.contains(volume), "{backups}");

@@ -253,7 +253,12 @@ fn a_copy_that_nobody_has_attached_is_backed_up(world: &World<'_>, expected: &[u
     cluster.ok(&["volume", "create", "unused", "--from-volume", "one"]);
     let made = world.ok(&["create", "--volume", "unused"]);
     let id = text(&made, "id").to_owned();
-    restore_and_compare(world, &[(id, expected.to_vec())], "of-unused");
+    let restored = world.ok(&["restore", "--latest", "unused", "--volume", "of-unused"]);
+    assert_eq!(restored["backup"], id);
+    assert!(
+        image(cluster, "of-unused") == expected,
+        "the volume differs"
+    );
 }
 
 fn assert_no_plaintext(directory: &Path, plain: &[u8]) {
@@ -441,11 +446,13 @@ fn backups_in_an_s3_server_restore_exactly() {
     cluster.volume("one", SIZE, 3);
     let key = cluster.scratch("key");
     std::fs::write(&key, [5; 32]).unwrap();
+    // As from a Secret that was created from files.
+    let with_newline = |(name, value)| (name, format!("{value}\n"));
     let world = World {
         cluster: &cluster,
         url: "s3://bucket/some/prefix".to_owned(),
         key,
-        environment: server.environment(),
+        environment: server.environment().into_iter().map(with_newline).collect(),
     };
     let backups = round(&world, "one");
     restore_and_compare(&world, &backups, "copy");

@@ -5,6 +5,7 @@ mod drain;
 mod full_member;
 mod grown_disks;
 mod grown_volumes;
+mod install;
 mod readiness;
 mod tiers;
 mod upgrade;

@@ -1,0 +1,45 @@
+#!/bin/sh
+# Packages built binaries as a .deb, and prints its path. It needs dpkg-dev and binutils.
+# Usage: [MAINTAINER='NAME <EMAIL>'] packaging/deb.sh BINARY_DIRECTORY OUTPUT_DIRECTORY
+set -eu
+umask 022
+here=$(dirname "$0")
+output=${2:?usage: deb.sh BINARY_DIRECTORY OUTPUT_DIRECTORY}
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+root=$work/debian/ashlar
+
+DESTDIR=$root PREFIX=/usr "$here/install.sh" "$1"
+strip --strip-unneeded "$root"/usr/bin/*
+gzip -9n "$root"/usr/share/man/man1/*.1
+mv "$root/usr/share/zsh/site-functions" "$root/usr/share/zsh/vendor-completions"
+install -D -m 644 "$here/systemd/ashlar.default" "$root/etc/default/ashlar"
+install -m 644 "$here/../LICENSE" "$root/usr/share/doc/ashlar/copyright"
+
+version=$("$1/ashlar" --version | cut -d ' ' -f 2)
+architecture=$(dpkg --print-architecture)
+# dpkg-shlibdeps runs only in a source package.
+touch "$work/debian/control"
+mkdir "$root/DEBIAN"
+depends=$(cd "$work" && dpkg-shlibdeps -O debian/ashlar/usr/bin/*)
+cat >"$root/DEBIAN/control" <<END
+Package: ashlar
+Version: $version
+Architecture: $architecture
+Maintainer: ${MAINTAINER:-Ashlar developers}
+Section: admin
+Priority: optional
+Installed-Size: $(du -sk "$root" | cut -f 1)
+Depends: ${depends#*=}
+Recommends: ca-certificates, kmod
+Description: distributed block storage
+ Replicated volumes on local disks, with snapshots, clones and backups.
+ This package has the daemons, the CLI and the kubectl plugin.
+END
+echo /etc/default/ashlar >"$root/DEBIAN/conffiles"
+install -t "$root/DEBIAN" "$here"/debian/*
+
+mkdir -p "$output"
+package=$output/ashlar_${version}_$architecture.deb
+dpkg-deb --root-owner-group --build "$root" "$package" >&2
+echo "$package"
