@@ -2,6 +2,7 @@
 //!
 //! - [`repository`], [`gc`], [`verify`] and [`retention`] need no cluster.
 //! - [`create`] and [`restore`] move data between a repository and a [`Cluster`].
+//! - [`image`] moves data between raw images and a [`Cluster`].
 //! - [`worker`] runs scheduled backups for the metadata leader.
 //!
 //! Invariants:
@@ -18,6 +19,7 @@ pub mod create;
 pub mod error;
 mod failure;
 pub mod gc;
+pub mod image;
 mod location;
 pub mod nbd;
 pub mod repository;

@@ -1,4 +1,4 @@
-//! A minimal pipelined NBD client for unix sockets: fixed newstyle, `NBD_OPT_GO`, structured
+//! A minimal pipelined NBD client without TLS: fixed newstyle, `NBD_OPT_GO`, structured
 //! replies and `base:allocation`. It adapts an external export as a backup source or restore
 //! target. Ashlar's own volumes use `nbd_client::block_io` instead.
 //!
@@ -14,13 +14,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::{Bytes, BytesMut};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::UnixStream;
-use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::io::{
+    AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadHalf, WriteHalf,
+};
+use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::oneshot;
 
 use crate::repository::{reader, writer};
 
+const PORT: u16 = 10809;
 const INIT_MAGIC: &[u8; 16] = b"NBDMAGICIHAVEOPT";
 const OPTION_REPLY_MAGIC: u64 = 0x0003_e889_0455_65a9;
 const REQUEST_MAGIC: u32 = 0x2560_9513;
@@ -86,12 +88,17 @@ struct Table {
     ended: Option<(ErrorKind, String)>,
 }
 
+trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
+
+type Socket = Box<dyn Duplex>;
 type Shared = Arc<Mutex<Table>>;
 
 /// A connection to an export.
 pub struct NbdClient {
     shared: Shared,
-    writer: tokio::sync::Mutex<OwnedWriteHalf>,
+    writer: tokio::sync::Mutex<WriteHalf<Socket>>,
     cookies: AtomicU64,
     size_bytes: u64,
     has_allocation: bool,
@@ -118,7 +125,35 @@ impl NbdClient {
     /// # Errors
     /// No server, or not one that has the export.
     pub async fn connect(socket: &Path, export: &str) -> io::Result<Self> {
-        let mut stream = UnixStream::connect(socket).await?;
+        Self::negotiate(Box::new(UnixStream::connect(socket).await?), export).await
+    }
+
+    /// Connects to `nbd://HOST[:PORT]/EXPORT` or `nbd+unix:///EXPORT?socket=PATH`.
+    ///
+    /// # Errors
+    /// If the URL is neither, or as [`Self::connect`].
+    pub async fn connect_url(url: &str) -> io::Result<Self> {
+        let invalid = || {
+            let forms = "expected nbd://HOST[:PORT]/EXPORT or nbd+unix:///EXPORT?socket=PATH";
+            io::Error::new(ErrorKind::InvalidInput, forms)
+        };
+        let url = url::Url::parse(url).map_err(|_| invalid())?;
+        let export = url.path().strip_prefix('/').unwrap_or_default();
+        let export = percent_encoding::percent_decode_str(export).decode_utf8_lossy();
+        let socket = url.query_pairs().find(|(name, _)| name == "socket");
+        match (url.scheme(), url.host_str(), socket) {
+            ("nbd", Some(host), None) => {
+                let address = format!("{host}:{}", url.port().unwrap_or(PORT));
+                let stream = TcpStream::connect(address).await?;
+                stream.set_nodelay(true)?;
+                Self::negotiate(Box::new(stream), &export).await
+            }
+            ("nbd+unix", None, Some((_, path))) => Self::connect(Path::new(&*path), &export).await,
+            _ => Err(invalid()),
+        }
+    }
+
+    async fn negotiate(mut stream: Socket, export: &str) -> io::Result<Self> {
         let mut greeting = [0; 18];
         stream.read_exact(&mut greeting).await?;
         let flags = u16::from_be_bytes([greeting[16], greeting[17]]);
@@ -144,7 +179,9 @@ impl NbdClient {
         let mut data = named(export);
         data.extend_from_slice(&0u16.to_be_bytes());
         let infos = option(&mut stream, OPTION_GO, &data).await?;
-        let infos = infos.ok_or_else(|| protocol(format!("no export is named {export:?}")))?;
+        let infos = infos.ok_or_else(|| {
+            protocol(format!("no export is named {export:?}, or it requires TLS"))
+        })?;
         let size_bytes = infos.iter().find_map(|(kind, body)| {
             let size = body.get(2..10)?.try_into().ok()?;
             let is_export = body.get(..2)? == INFO_EXPORT.to_be_bytes();
@@ -152,7 +189,7 @@ impl NbdClient {
         });
         let size_bytes =
             size_bytes.ok_or_else(|| protocol("the server did not report the export size"))?;
-        let (reader, writer) = stream.into_split();
+        let (reader, writer) = tokio::io::split(stream);
         let shared = Shared::default();
         Ok(Self {
             task: tokio::spawn(receive(reader, Arc::clone(&shared))),
@@ -288,7 +325,7 @@ fn named(text: &str) -> Vec<u8> {
 
 /// The server's replies to an option (type and body) up to the acknowledgement; `None` if it refuses.
 async fn option(
-    stream: &mut UnixStream,
+    stream: &mut Socket,
     number: u32,
     data: &[u8],
 ) -> io::Result<Option<Vec<(u32, Vec<u8>)>>> {
@@ -333,7 +370,7 @@ fn end(shared: &Shared, error: &io::Error) {
     }
 }
 
-async fn receive(mut reader: OwnedReadHalf, shared: Shared) {
+async fn receive(mut reader: ReadHalf<Socket>, shared: Shared) {
     let error = loop {
         if let Err(e) = reply(&mut reader, &shared).await {
             break e;
@@ -343,7 +380,7 @@ async fn receive(mut reader: OwnedReadHalf, shared: Shared) {
 }
 
 /// One simple reply, or one chunk of a structured one.
-async fn reply(reader: &mut OwnedReadHalf, shared: &Shared) -> io::Result<()> {
+async fn reply(reader: &mut ReadHalf<Socket>, shared: &Shared) -> io::Result<()> {
     match reader.read_u32().await? {
         SIMPLE_REPLY_MAGIC => {
             let error = reader.read_u32().await?;
@@ -383,7 +420,7 @@ fn take(shared: &Shared, cookie: u64) -> io::Result<Pending> {
 }
 
 async fn chunk(
-    reader: &mut OwnedReadHalf,
+    reader: &mut ReadHalf<Socket>,
     kind: u16,
     length: u32,
     pending: &mut Pending,

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use ashlar_platform::random::request_id;
 use ashlar_proto::ids::{ClientId, SnapshotId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
+use nbd_client::block_io::BlockIo;
 use nbd_client::client::{Ended, Endpoint, OpenSpec};
 
 use crate::cluster::{Cluster, wait_open};
@@ -92,10 +93,25 @@ pub async fn restore(
     progress: &dyn Progress,
     cancel: impl Future<Output = ()>,
 ) -> Result<pb::Volume> {
+    let create = create_volume(new, cluster, manifest);
+    let write =
+        async |target: &BlockIo| Ok(reader::restore(repository, manifest, target, progress).await?);
+    fill(cluster, create, write, UNFINISHED, cancel).await
+}
+
+/// Creates a volume in the restoring state, writes it, and releases it for use. `write` must flush.
+/// `unfinished` is the hint for a volume that remains incomplete.
+pub(crate) async fn fill(
+    cluster: &Cluster,
+    create: impl Future<Output = Result<pb::Volume>>,
+    write: impl AsyncFnOnce(&BlockIo) -> Result<()>,
+    unfinished: &'static str,
+    cancel: impl Future<Output = ()>,
+) -> Result<pb::Volume> {
     let client = ClientId::generate();
     // First, so that a machine without io_uring leaves no volume behind.
     let host = cluster.block_host(client)?;
-    let volume = create_volume(new, cluster, manifest).await?;
+    let volume = create.await?;
     let id = VolumeId::from_slice(&volume.volume_id)
         .ok_or_else(|| Failure::new(Kind::Other, "the cluster sent a volume without an id"))?;
     let spec = OpenSpec {
@@ -106,16 +122,19 @@ pub async fn restore(
         ..OpenSpec::new(id, volume.name.clone(), Endpoint::Given)
     };
     let target = host.open(spec).await;
-    let write = async {
+    let writing = async {
         wait_open(&target, &volume.name).await?;
         tokio::select! {
-            result = reader::restore(repository, manifest, &target, progress) => Ok(result?),
-            () = cancel => Err(Failure::new(Kind::Other, "the restore was interrupted")),
+            result = write(&target) => result,
+            () = cancel => Err(Failure::new(Kind::Other, "the transfer was interrupted")),
         }
     };
-    let written = write.await;
+    let written = writing.await;
     match (written, target.close().await) {
-        (Ok(()), Ended::Closed { epoch }) => finish(&volume, client, epoch, cluster).await,
+        (Ok(()), Ended::Closed { epoch }) => {
+            let finished = finish(&volume, client, epoch, cluster).await;
+            finished.map_err(|error| error.hint(unfinished))
+        }
         (Err(error), Ended::Closed { epoch }) => {
             let message = match delete(&volume, epoch, cluster).await {
                 Ok(()) => format!("{error}; the new volume was deleted"),
@@ -129,7 +148,7 @@ pub async fn restore(
                 .as_ref()
                 .err()
                 .map_or("cannot close the volume", |e| &e.message);
-            Err(Failure::new(Kind::Other, format!("{cause}: {ended}")).hint(UNFINISHED))
+            Err(Failure::new(Kind::Other, format!("{cause}: {ended}")).hint(unfinished))
         }
     }
 }
@@ -156,7 +175,7 @@ async fn finish(
     let ended = cluster.call("finish the restore", request, async |mut c, q| {
         c.end_revert(q).await
     });
-    ended.await.map_err(|error| error.hint(UNFINISHED))
+    ended.await
 }
 
 /// Deletes a volume that was closed in `epoch`, unless another process took it over since.

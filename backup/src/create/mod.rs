@@ -5,13 +5,14 @@
 //!   the others.
 //! - A backup is not committed if a forced promotion (L1) happened since its snapshot (B6).
 
-mod plan;
-mod snapshots;
+pub(crate) mod plan;
+pub(crate) mod snapshots;
 
 use std::time::{Duration, Instant};
 
 use ashlar_proto::ids::ClientId;
 use ashlar_proto::rpc::metadata as pb;
+use nbd_client::block_io::BlockIo;
 use nbd_client::client::{Ended, Endpoint, OpenSpec};
 
 pub use self::plan::Base;
@@ -159,21 +160,9 @@ impl Backup<'_> {
         if plan.reads_nothing(plan::geometry(repository, snapshot)) {
             return Ok(writer::backup_if(repository, &NoData, plan, progress, confirm).await?);
         }
-        let name = &snapshot.name;
-        let spec = OpenSpec::of_snapshot(&view(cluster, snapshot).await?, Endpoint::Given)
-            .map_err(|e| Failure::new(Kind::Other, format!("cannot open {name:?}: {e}")))?;
-        let source = cluster.block_host(ClientId::generate())?.open(spec).await;
-        let size = wait_open(&source, name).await?;
-        if size != snapshot.size_bytes {
-            let message = format!("{name:?} opened with the wrong size {size}: report this bug");
-            return Err(Failure::new(Kind::Other, message));
-        }
+        let source = open(cluster, snapshot).await?;
         let result = writer::backup_if(repository, &source, plan, progress, confirm).await;
-        match source.close().await {
-            Ended::Closed { .. } => {}
-            // The snapshot was only read, so this does not affect the backup.
-            ended => tracing::warn!("cannot close snapshot {name:?}: {ended}"),
-        }
+        close(source, snapshot).await;
         Ok(result?)
     }
 
@@ -216,8 +205,30 @@ impl writer::Source for NoData {
     }
 }
 
+/// Opens a snapshot for reading.
+pub(crate) async fn open(cluster: &Cluster, snapshot: &pb::Snapshot) -> Result<BlockIo> {
+    let name = &snapshot.name;
+    let spec = OpenSpec::of_snapshot(&view(cluster, snapshot).await?, Endpoint::Given)
+        .map_err(|e| Failure::new(Kind::Other, format!("cannot open {name:?}: {e}")))?;
+    let source = cluster.block_host(ClientId::generate())?.open(spec).await;
+    let size = wait_open(&source, name).await?;
+    if size != snapshot.size_bytes {
+        let message = format!("{name:?} opened with the wrong size {size}: report this bug");
+        return Err(Failure::new(Kind::Other, message));
+    }
+    Ok(source)
+}
+
+/// Closes a snapshot. It was only read, so a failure does not affect the copy.
+pub(crate) async fn close(source: BlockIo, snapshot: &pb::Snapshot) {
+    match source.close().await {
+        Ended::Closed { .. } => {}
+        ended => tracing::warn!("cannot close snapshot {:?}: {ended}", snapshot.name),
+    }
+}
+
 /// The current state of a snapshot and its volume.
-async fn view(cluster: &Cluster, snapshot: &pb::Snapshot) -> Result<pb::SnapshotView> {
+pub(crate) async fn view(cluster: &Cluster, snapshot: &pb::Snapshot) -> Result<pb::SnapshotView> {
     let request = pb::ViewSnapshotRequest {
         snapshot_id: snapshot.snapshot_id.clone(),
         follows_splits: true,
@@ -232,13 +243,13 @@ async fn view(cluster: &Cluster, snapshot: &pb::Snapshot) -> Result<pb::Snapshot
 }
 
 /// The forced promotions of a snapshot's volume.
-fn promotions(view: &pb::SnapshotView) -> &[pb::Promotion] {
+pub(crate) fn promotions(view: &pb::SnapshotView) -> &[pb::Promotion] {
     let volume = view.volume.as_ref();
     volume.map_or(&[], |v| v.promotions.as_slice())
 }
 
 /// Fails after a forced promotion since `before`: blocked reads resume on the stale replica.
-async fn check_no_promotion(
+pub(crate) async fn check_no_promotion(
     cluster: &Cluster,
     snapshot: &pb::Snapshot,
     before: &[pb::Promotion],
@@ -258,7 +269,7 @@ async fn check_no_promotion(
         return Ok(());
     }
     Err(BackupError::Mismatch(format!(
-        "a stale replica of volume {:?} was force-promoted while snapshot {:?} was being read; run the backup again",
+        "a stale replica of volume {:?} was force-promoted while snapshot {:?} was being read; run the command again",
         snapshot.volume_name, snapshot.name
     )))
 }

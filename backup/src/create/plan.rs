@@ -55,7 +55,7 @@ pub(super) async fn plan(
     let base = choose_base(&options.base, cluster, snapshot, &origin, &backups).await?;
     let geometry = geometry(repository, snapshot);
     geometry.check().map_err(|e| Failure::new(Kind::Usage, e))?;
-    let (base, read) = match changed(cluster, &origin, base.as_ref(), geometry).await {
+    let (base, read) = match changed(cluster, origin.snapshot_id, base.as_ref(), geometry).await {
         // The base's snapshot was just deleted, or is no longer comparable (S10).
         Err(error)
             if base.is_some()
@@ -63,7 +63,10 @@ pub(super) async fn plan(
                 && matches!(error.kind, Kind::NotFound | Kind::Conflict) =>
         {
             tracing::warn!("{error}; falling back to a full backup");
-            (None, changed(cluster, &origin, None, geometry).await?)
+            (
+                None,
+                changed(cluster, origin.snapshot_id, None, geometry).await?,
+            )
         }
         read => (base, read?),
     };
@@ -167,9 +170,9 @@ async fn choose_base(
 }
 
 /// The segments that hold data, or changed since the base.
-async fn changed(
+pub(crate) async fn changed(
     cluster: &Cluster,
-    origin: &Origin,
+    snapshot: Uuid,
     base: Option<&Manifest>,
     geometry: Geometry,
 ) -> Result<SegmentSet> {
@@ -186,7 +189,7 @@ async fn changed(
         Failure::new(kind, format!("cannot list the snapshot's blocks: {e}"))
     };
     let mut extents = lists
-        .changed(id(origin.snapshot_id), base, 0)
+        .changed(id(snapshot), base, 0)
         .await
         .map_err(refused)?;
     let mut set = SegmentSet::none(geometry);

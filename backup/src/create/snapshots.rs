@@ -82,13 +82,13 @@ pub(super) async fn take(
     }
 }
 
-/// Deletes snapshots that were taken for backups.
-pub(super) async fn delete(cluster: &Cluster, snapshot_ids: Vec<Vec<u8>>) -> Result<()> {
+/// Deletes snapshots that were taken for backups or exports.
+pub(crate) async fn delete(cluster: &Cluster, snapshot_ids: Vec<Vec<u8>>) -> Result<()> {
     let request = pb::DeleteSnapshotsRequest {
         request_id: request_id(),
         snapshot_ids,
     };
-    let operation = "delete the snapshot of a backup";
+    let operation = "delete a temporary snapshot";
     let deleted = cluster.call(operation, request, async |mut c, q| {
         c.delete_snapshots(q).await
     });

@@ -112,7 +112,7 @@ pub(crate) async fn segment(
 }
 
 /// The runs of blocks that are not zeros.
-fn runs(plain: &[u8]) -> Vec<std::ops::Range<usize>> {
+pub(crate) fn runs(plain: &[u8]) -> Vec<std::ops::Range<usize>> {
     let mut runs: Vec<std::ops::Range<usize>> = Vec::new();
     for (index, block) in plain.chunks(BLOCK_BYTES as usize).enumerate() {
         if is_zeros(block) {

@@ -155,7 +155,7 @@ impl From<BackupError> for CliError {
 }
 
 /// Catches SIGINT and SIGTERM from now on. The future completes at the first one.
-fn termination() -> Result<impl Future<Output = ()>> {
+pub(super) fn termination() -> Result<impl Future<Output = ()>> {
     let listen = |kind| signal(kind).context(|| "listen for signals".to_owned());
     let mut interrupt = listen(SignalKind::interrupt())?;
     let mut terminate = listen(SignalKind::terminate())?;
@@ -168,10 +168,10 @@ fn termination() -> Result<impl Future<Output = ()>> {
 }
 
 /// A progress bar on standard error, if that is a terminal.
-struct Bar(ProgressBar);
+pub(super) struct Bar(ProgressBar);
 
 impl Bar {
-    fn new(doing: &str) -> Self {
+    pub(super) fn new(doing: &str) -> Self {
         let bar = progress::bar(
             doing,
             "{prefix} [{bar:30}] {percent:>3}% {bytes}/{total_bytes} {bytes_per_sec}, {eta} left, {msg}",

@@ -2,6 +2,7 @@
 
 mod clone;
 mod handover;
+mod image;
 mod migrate;
 mod modify;
 mod orphans;
@@ -59,6 +60,10 @@ pub enum VolumeCommand {
         #[arg(short, long)]
         yes: bool,
     },
+    /// Copy a raw image, block device or NBD export into a new volume
+    Import(image::ImportArgs),
+    /// Copy a volume, which may be in use, to a raw image, block device or NBD export
+    Export(image::ExportArgs),
     /// Make a clone independent of its source by copying the shared data in the background
     Flatten(clone::FlattenArgs),
     /// Change the QoS limits, placement or replica count of a volume, which may be in use
@@ -134,6 +139,8 @@ pub fn run<'a>(command: &'a VolumeCommand, context: &'a mut Context) -> super::R
         VolumeCommand::Show { volume } => Box::pin(view::show(volume, context)),
         VolumeCommand::Resize { volume, size } => Box::pin(resize(volume, *size, context)),
         VolumeCommand::Delete { volume, yes } => Box::pin(delete(volume, *yes, context)),
+        VolumeCommand::Import(args) => Box::pin(image::import(args, context)),
+        VolumeCommand::Export(args) => Box::pin(image::export(args, context)),
         VolumeCommand::Flatten(args) => Box::pin(clone::flatten(args, context)),
         VolumeCommand::Set(args) => Box::pin(modify::set(args, context)),
         VolumeCommand::Label(args) => Box::pin(modify::label(args, context)),

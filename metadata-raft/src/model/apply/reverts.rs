@@ -39,8 +39,8 @@ impl State {
         let name = &volume.name;
         if volume.is_restoring() {
             return format!(
-                "volume {name} is being restored from a backup and is incomplete; if the restore \
-                 was interrupted, run the same `ashlar backup restore` again with `--volume \
+                "volume {name} is being restored from a backup or an image and is incomplete; if \
+                 that was interrupted, run the same `ashlar backup restore` again with `--volume \
                  {name}`, or delete the volume (`ashlar volume delete {name}`)"
             );
         }

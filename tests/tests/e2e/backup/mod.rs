@@ -1,5 +1,6 @@
 //! Backups, restores and schedules.
 
+mod images;
 mod postgres;
 mod repositories;
 mod schedules;

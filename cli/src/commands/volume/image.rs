@@ -1,0 +1,154 @@
+//! `ashlar volume import` and `export`. The logic is in `ashlar_backup::image`.
+
+use std::path::Path;
+
+use ashlar_backup::image::{self, Destination, Image};
+use ashlar_backup::restore::NewVolume;
+use ashlar_platform::input::labels::Labels;
+use clap::Args;
+use serde::Serialize;
+
+use super::VolumeView;
+use crate::commands::backup::{Bar, termination};
+use crate::commands::{Context, pool};
+use crate::error::{CliError, Result};
+use crate::size;
+
+/// Arguments of `volume import`.
+#[derive(Args, Debug)]
+pub struct ImportArgs {
+    /// Name the new volume
+    name: String,
+    /// Read this file, unmounted device, nbd://HOST[:PORT]/EXPORT or nbd+unix:///EXPORT?socket=PATH
+    source: String,
+    /// Place the replicas in this pool [default: the only pool]
+    #[arg(long)]
+    pool: Option<String>,
+    /// Set the replica count [default: the pool's]
+    #[arg(long, value_name = "N")]
+    replicas: Option<u32>,
+    /// Make the volume larger than the image, such as 20GiB [default: the image's size]
+    #[arg(long, value_parser = size::argument)]
+    size: Option<u64>,
+    /// Set labels, separated by commas (repeatable)
+    #[arg(long = "label", visible_alias = "labels", value_name = "NAME=VALUE", value_parser = Labels::parse)]
+    labels: Vec<Labels>,
+    /// Copy the source even if it starts like qcow2, VMDK, VHD(X) or a compressed file
+    #[arg(long)]
+    raw: bool,
+}
+
+/// Arguments of `volume export`.
+#[derive(Args, Debug)]
+pub struct ExportArgs {
+    /// Select the volume by name or ID
+    volume: String,
+    /// Write to this file, unmounted device or NBD URL
+    destination: String,
+    /// Export this snapshot of the volume instead of its current data
+    #[arg(long)]
+    snapshot: Option<String>,
+    /// Allow writing over an existing file, a device or an NBD export
+    #[arg(long)]
+    overwrite: bool,
+}
+
+#[derive(Serialize)]
+struct ExportedView<'a> {
+    volume: String,
+    destination: &'a str,
+    size_bytes: u64,
+    snapshot_unix_ms: u64,
+}
+
+/// Runs `volume import`.
+pub async fn import(args: &ImportArgs, context: &mut Context) -> Result<()> {
+    let source = Image::open(&args.source, false).await?;
+    if !args.raw {
+        source.check_raw().await?;
+    }
+    let pool = match &args.pool {
+        Some(pool) => pool.clone(),
+        None => pool::only_one(context).await?,
+    };
+    let new = NewVolume {
+        name: args.name.clone(),
+        pool: Some(pool),
+        replicas: args.replicas,
+        size_bytes: args.size,
+        labels: Labels::collect(&args.labels),
+    };
+    let (cluster, bar) = (context.metadata.for_backup(), Bar::new("import"));
+    let volume = image::import(&cluster, &source, &new, &bar, termination()?).await?;
+    drop(bar);
+    let sentence = format!(
+        "imported volume {}: {}",
+        volume.name,
+        size::format(volume.size_bytes)
+    );
+    context.output.done(&VolumeView::new(&volume), &sentence)
+}
+
+/// Runs `volume export`.
+pub async fn export(args: &ExportArgs, context: &mut Context) -> Result<()> {
+    let volume = context.metadata.volume(&args.volume).await?;
+    let snapshot = match &args.snapshot {
+        Some(name) => Some(context.metadata.snapshot(name).await?),
+        None => None,
+    };
+    if let Some(other) = snapshot
+        .as_ref()
+        .filter(|s| s.volume_id != volume.volume_id)
+    {
+        return Err(CliError::usage(format!(
+            "snapshot {} belongs to volume {}",
+            other.name, other.volume_name
+        )));
+    }
+    let destination = destination(args).await?;
+    let (cluster, bar) = (context.metadata.for_backup(), Bar::new("export"));
+    let cancel = termination()?;
+    let snapshot = match snapshot {
+        Some(snapshot) => {
+            image::export(&cluster, &snapshot, destination, &bar, cancel).await?;
+            snapshot
+        }
+        None => {
+            image::export_volume(&cluster, &volume.volume_id, destination, &bar, cancel).await?
+        }
+    };
+    drop(bar);
+    let view = ExportedView {
+        volume: volume.name,
+        destination: &args.destination,
+        size_bytes: snapshot.size_bytes,
+        snapshot_unix_ms: snapshot.created_unix_ms,
+    };
+    let size = size::format(view.size_bytes);
+    let sentence = format!(
+        "exported volume {} ({size}) to {}",
+        view.volume, view.destination
+    );
+    context.output.done(&view, &sentence)
+}
+
+async fn destination(args: &ExportArgs) -> Result<Destination> {
+    let location = args.destination.as_str();
+    if location == "-" {
+        return Err(CliError::usage(
+            "cannot export to standard output; name a file",
+        ));
+    }
+    // A mistyped device name must not become a file in /dev.
+    let is_device = Path::new(location).parent() == Some(Path::new("/dev"));
+    if !location.contains("://") && !is_device && Path::new(location).symlink_metadata().is_err() {
+        return Ok(Destination::NewFile(location.into()));
+    }
+    if !args.overwrite {
+        return Err(
+            CliError::conflict(format!("the export would overwrite {location}"))
+                .hint("add --overwrite to allow that"),
+        );
+    }
+    Ok(Destination::Existing(Image::open(location, true).await?))
+}
