@@ -8,7 +8,8 @@ PATH=$(realpath "$target/dev-tools/bin"):$PATH
 
 cargo fmt --all --check
 # node-init.sh predates the check.
-find .ci packaging tests -name '*.sh' ! -name node-init.sh -exec shellcheck .ci/run packaging/debian/* {} +
+find .ci packaging tests -name '*.sh' ! -name node-init.sh -exec shellcheck {} +
+shellcheck .ci/run packaging/debian/*
 ruff check --no-cache --config .config/ruff.toml .ci tests
 # The same files, except tests, which need no annotations.
 ruff check --show-files --config .config/ruff.toml .ci | grep -v '/chart_[^/]*$' |
