@@ -3,8 +3,8 @@
 //! Invariants:
 //! - A disk that was never opened here is not written to before the cluster has answered: several nodes may see one device, and somebody may have a copy
 //!   of it (`dd`).
-//! - For one that was opened here it is asked, too, but nobody waits for metadata that do not answer: clients go on without them. What they would have
-//!   said is found out when the disk is registered, and then it is opened anew.
+//! - A disk that was opened here before is opened *unverified* if the cluster does not answer, so that
+//!   clients can continue. It is verified before it is registered, and reopened if it was outdated.
 //! - No disk is opened while another daemon has this node's identity (`identity`).
 //! - A cluster below the second feature level does not know, and is not asked.
 
@@ -38,8 +38,10 @@ const MOVED_DISK_TIMEOUT: Duration = Duration::from_secs(15);
 /// What follows from the cluster's answer.
 #[derive(PartialEq, Eq, Debug)]
 enum Admission {
-    /// The disk may be opened. Its superblock had this generation.
+    /// The disk may be opened. The cluster recorded this generation for it.
     Given(u64),
+    /// The cluster did not answer. The disk had this generation when this node last opened it.
+    Unverified(u64),
     /// It was opened since, on another node.
     OldCopy,
     /// It may not, for this reason.
@@ -59,7 +61,7 @@ impl Admission {
                     known.node_name
                 ));
             }
-            Ok(known) => return Self::Given(known.generation.max(own.unwrap_or(0))),
+            Ok(known) => return Self::Given(known.generation),
             Err(status) => status,
         };
         if IdentityConflict::of(&status).is_some() {
@@ -67,7 +69,7 @@ impl Admission {
         }
         match (status.code(), own) {
             (Code::AlreadyExists, _) => Self::OldCopy,
-            (_, Some(generation)) => Self::Given(generation),
+            (_, Some(generation)) => Self::Unverified(generation),
             (Code::PermissionDenied, None) => Self::Refused(status.message().to_owned()),
             (_, None) => Self::Awaited(status.to_string()),
         }
@@ -107,7 +109,17 @@ impl Daemon {
                 Admission::of(answer.unwrap_or_else(silent), self.node, own)
             };
             match leave {
-                Admission::Given(generation) => return Ok((superblock, generation)),
+                Admission::Given(generation) => {
+                    let minimum = self.verify_closed(&superblock, generation).await;
+                    return Ok((superblock, minimum));
+                }
+                Admission::Unverified(generation) => {
+                    let found = superblock.generation.max(generation);
+                    if let Err(error) = self.file.lock().await.begin_unverified(disk, found) {
+                        tracing::warn!(%disk, %error, "cannot record that a disk is unverified");
+                    }
+                    return Ok((superblock, generation));
+                }
                 Admission::OldCopy => return Err(DiskError::OldCopy { path: owned, disk }),
                 Admission::Refused(why) => return Err(DiskError::NotGiven { path: owned, why }),
                 Admission::Awaited(why) if !is_told => {
@@ -125,6 +137,45 @@ impl Daemon {
                 });
             }
         }
+    }
+
+    /// Returns the minimum generation of a disk that is about to be opened. For a disk that was
+    /// outdated before an unverified open, that is above its current one, so it opens as damaged.
+    async fn verify_closed(&self, superblock: &Superblock, recorded: u64) -> u64 {
+        let (mut file, disk) = (self.file.lock().await, superblock.disk);
+        if file.unverified(disk).is_some_and(|found| found < recorded) {
+            file.opened(disk, recorded.max(superblock.generation + 1));
+        }
+        if let Err(error) = file.end_unverified(disk) {
+            tracing::warn!(%disk, %error, "cannot record that a disk is verified");
+        }
+        recorded.max(file.generation(disk).unwrap_or(0))
+    }
+
+    /// Verifies an open disk before `request` registers it, which replaces the cluster's record.
+    /// Reopens the disk if it was outdated.
+    async fn verify_open(self: &Arc<Self>, request: &RegisterDiskRequest) -> Result<(), Status> {
+        let disk = DiskId::from_slice(&request.disk_id).unwrap_or(DiskId::NIL);
+        let Some(found) = self.file.lock().await.unverified(disk) else {
+            return Ok(());
+        };
+        let ask = RegisterDiskRequest {
+            request_id: request_id(),
+            generation: found,
+            opens: true,
+            ..request.clone()
+        };
+        let is_outdated = match self.tell(&ask).await {
+            Ok(known) => found < known.generation,
+            Err(status) if status.code() == Code::AlreadyExists => true,
+            Err(status) => return Err(status),
+        };
+        if is_outdated {
+            self.reopen_outdated(disk, 0);
+            return Err(Status::unavailable("the disk is being reopened"));
+        }
+        let saved = self.file.lock().await.end_unverified(disk);
+        saved.map_err(|error| Status::failed_precondition(error.to_string()))
     }
 
     /// What the metadata cluster knows of a disk. This node has it from then on, unless the answer names another one.
@@ -209,6 +260,7 @@ impl Daemon {
         self: Arc<Self>,
         request: RegisterDiskRequest,
     ) -> Result<(), Status> {
+        self.verify_open(&request).await?;
         let registered = self.tell(&request).await;
         let is_conflict = |status: &Status| IdentityConflict::of(status).is_some();
         if (registered.as_ref()).is_err_and(|s| is_about_the_member(s) || is_conflict(s)) {
@@ -228,12 +280,16 @@ impl Daemon {
         let had = known.generation;
         let is_wrong = had > request.generation || (had > 0 && is_elsewhere(&known, self.node));
         if let Some(disk) = DiskId::from_slice(&request.disk_id).filter(|_| is_wrong) {
-            tracing::error!(%disk, node = known.node_name,
-                "a disk that was opened while the metadata cluster was unreachable is older \
-                 than it was when last registered, or belongs to another node; reopening it");
-            tokio::spawn(self.reopen(disk, had));
+            self.reopen_outdated(disk, had);
         }
         registered.map(drop)
+    }
+
+    fn reopen_outdated(self: &Arc<Self>, disk: DiskId, generation: u64) {
+        tracing::error!(%disk,
+            "a disk that was opened while the metadata cluster was unreachable is older \
+             than it was when last registered, or belongs to another node; reopening it");
+        tokio::spawn(Arc::clone(self).reopen(disk, generation));
     }
 
     /// Opens a disk once more, if it may be, knowing how new it was.
@@ -276,7 +332,10 @@ mod tests {
     #[test]
     fn a_disk_that_was_opened_here_waits_for_nobody_and_is_not_taken_from_another_node() {
         let silent = || Err(Status::unavailable("no leader"));
-        assert_eq!(Admission::of(silent(), NODE, Some(7)), Admission::Given(7));
+        assert_eq!(
+            Admission::of(silent(), NODE, Some(7)),
+            Admission::Unverified(7)
+        );
         let unknown = Admission::of(silent(), NODE, None);
         assert!(matches!(unknown, Admission::Awaited(_)));
         for own in [None, Some(7)] {
@@ -288,16 +347,10 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_as_new_as_anybody_remembers() {
-        assert_eq!(
-            Admission::of(known(1, 9), NODE, Some(7)),
-            Admission::Given(9)
-        );
-        assert_eq!(Admission::of(known(1, 9), NODE, None), Admission::Given(9));
-        assert_eq!(
-            Admission::of(known(1, 5), NODE, Some(7)),
-            Admission::Given(7)
-        );
+    fn an_admitted_disk_comes_with_the_generation_that_the_cluster_recorded() {
+        for own in [None, Some(7), Some(11)] {
+            assert_eq!(Admission::of(known(1, 9), NODE, own), Admission::Given(9));
+        }
         let new = Admission::of(Ok(Disk::default()), NODE, None);
         assert_eq!(new, Admission::Given(0));
     }

@@ -57,6 +57,9 @@ pub struct NodeFile {
     /// record it.
     #[serde(default)]
     generations: Option<BTreeMap<String, u64>>,
+    /// The generation at which a disk was first opened without the cluster's answer, by disk id.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    unverified: BTreeMap<String, u64>,
     /// The last known ticket policy. Files that predate tickets default to optional.
     #[serde(default)]
     tickets: TicketPolicy,
@@ -108,6 +111,7 @@ impl NodeFile {
                     disks: Vec::new(),
                     labels: BTreeMap::new(),
                     generations: Some(BTreeMap::new()),
+                    unverified: BTreeMap::new(),
                     tickets: TicketPolicy::Unheard,
                     ticket_keys: Vec::new(),
                     path,

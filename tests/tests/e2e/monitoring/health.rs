@@ -218,6 +218,52 @@ fn a_cloned_node_stays_out_until_it_is_reset_and_a_restarted_one_gets_in() {
     assert_eq!(cluster.json(&["cluster", "status"])["nodes"], 2);
 }
 
+#[test]
+fn a_disk_that_was_opened_without_metadata_is_distrusted_only_if_it_was_outdated() {
+    let cluster = cluster(1, 1);
+    wait_ok(&cluster, 1);
+    let served = || cluster.json(&["disk", "list"])[0].clone();
+    let disk = served()["path"].as_str().unwrap().to_owned();
+    let data = cluster.dir().join("daemon-1");
+    let node_file = data.join("node.json");
+    let copy = |from: &str, to: &str| run_ok("cp", &["--sparse=always", from, to]);
+    let start = |log: &str, until| {
+        let daemon = daemon(&cluster, "node-1", &data, &disk, log);
+        wait_log(&cluster, log, until);
+        daemon
+    };
+    cluster.ok(&["dev", "kill", "daemon-1"]);
+    drop(start("first.log", "registered a disk"));
+
+    for (is_outdated, restarts) in [(false, false), (false, true), (true, false), (true, true)] {
+        let case = format!("outdated-{is_outdated}-restarts-{restarts}");
+        if is_outdated {
+            // The machine is restored from an image that lacks its last run.
+            let (image, old_file) = (cluster.scratch("old.img"), fs::read(&node_file).unwrap());
+            copy(&disk, text(&image));
+            drop(start(&format!("{case}-lost.log"), "registered a disk"));
+            copy(text(&image), &disk);
+            fs::write(&node_file, old_file).unwrap();
+        }
+        cluster.ok(&["dev", "kill", "metadata-1"]);
+        let mut name = format!("{case}.log");
+        let mut running = Some(start(&name, "serving a disk"));
+        assert!(log(&cluster, &name).contains("new_incarnation=false"));
+        if restarts {
+            running = None;
+        }
+        cluster.ok(&["dev", "start", "metadata-1"]);
+        if running.is_none() {
+            name = format!("{case}-again.log");
+            running = Some(start(&name, "serving a disk"));
+        }
+        wait_log(&cluster, &name, "registered a disk");
+        let said = log(&cluster, &name);
+        assert_eq!(said.contains("new_incarnation=true"), is_outdated, "{said}");
+        drop(running);
+    }
+}
+
 /// A loop device over FUSE over an NBD server. It hangs while that server is stopped.
 struct StoppableDevice {
     device: String,
