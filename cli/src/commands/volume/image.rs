@@ -140,7 +140,7 @@ async fn destination(args: &ExportArgs) -> Result<Destination> {
         ));
     }
     // A mistyped device name must not become a file in /dev.
-    let is_device = Path::new(location).parent() == Some(Path::new("/dev"));
+    let is_device = location.starts_with("/dev/") && !location.starts_with("/dev/shm/");
     if !location.contains("://") && !is_device && Path::new(location).symlink_metadata().is_err() {
         return Ok(Destination::NewFile(location.into()));
     }

@@ -86,6 +86,8 @@ fn a_file_survives_import_and_export_and_stays_sparse() {
     fs::write(c.scratch("small.img"), "small").unwrap();
     exits(&c, 4, "export data small.img --overwrite");
     assert_eq!(read("small.img"), b"small");
+    let refused = exits(&c, 4, "export data /dev/ashlar-no-such-group/mistyped");
+    assert!(refused.contains("--overwrite"), "{refused}");
 
     exits(&c, 0, "create unused --size 4MiB");
     exits(&c, 0, "export unused zeros.img");
