@@ -197,6 +197,31 @@ async fn delete(volume: &pb::Volume, epoch: u64, cluster: &Cluster) -> Result<()
     deleted.await.map(drop)
 }
 
+/// Creates `new` in the restoring state, with the size, pool and labels resolved by the caller.
+pub(crate) async fn create_restoring(
+    cluster: &Cluster,
+    new: &NewVolume,
+    size_bytes: u64,
+    pool: String,
+    labels: HashMap<String, String>,
+) -> Result<pb::Volume> {
+    let request = pb::CreateVolumeRequest {
+        request_id: request_id(),
+        name: new.name.clone(),
+        size_bytes,
+        pool,
+        replicas: new.replicas.unwrap_or(0),
+        labels,
+        restore: true,
+        ..pb::CreateVolumeRequest::default()
+    };
+    let operation = format!("create the volume {:?}", new.name);
+    let created = cluster.call(&operation, request, async |mut c, q| {
+        c.create_volume(q).await
+    });
+    created.await
+}
+
 async fn create_volume(
     new: &NewVolume,
     cluster: &Cluster,
@@ -214,22 +239,8 @@ async fn create_volume(
     }
     let mut labels = labels(&manifest.origin.labels, &new.labels);
     labels.insert(LABEL.to_owned(), manifest.backup_id.to_string());
-    let request = pb::CreateVolumeRequest {
-        request_id: request_id(),
-        name: new.name.clone(),
-        size_bytes,
-        pool: pool(new, cluster, manifest).await?,
-        replicas: new.replicas.unwrap_or(0),
-        labels,
-        restore: true,
-        ..pb::CreateVolumeRequest::default()
-    };
-    let operation = format!("create the volume {:?}", new.name);
-    let volume = cluster
-        .call(&operation, request, async |mut c, q| {
-            c.create_volume(q).await
-        })
-        .await?;
+    let pool = pool(new, cluster, manifest).await?;
+    let volume = create_restoring(cluster, new, size_bytes, pool, labels).await?;
     if !is_restoring(&volume) {
         return Err(Failure::new(
             Kind::Conflict,

@@ -1,6 +1,5 @@
 //! Import of an image into a new volume.
 
-use ashlar_platform::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use nbd_client::block_io::BlockIo;
 use uuid::Uuid;
@@ -10,7 +9,7 @@ use crate::failure::{Failure, FailureKind as Kind, Result};
 use crate::repository::manifest::BLOCK_BYTES;
 use crate::repository::segments::SegmentSet;
 use crate::repository::writer::Source as _;
-use crate::restore::{NewVolume, fill};
+use crate::restore::{NewVolume, create_restoring, fill};
 use crate::{Cluster, Progress};
 
 /// Its value is unique, so that no import continues in the volume of another.
@@ -76,20 +75,9 @@ pub async fn import(
         return Err(Failure::new(Kind::Usage, message));
     }
     let unique = (LABEL.to_owned(), Uuid::now_v7().to_string());
-    let request = pb::CreateVolumeRequest {
-        request_id: request_id(),
-        name: new.name.clone(),
-        size_bytes,
-        pool: new.pool.clone().unwrap_or_default(),
-        replicas: new.replicas.unwrap_or(0),
-        labels: new.labels.iter().cloned().chain([unique]).collect(),
-        restore: true,
-        ..pb::CreateVolumeRequest::default()
-    };
-    let operation = format!("create the volume {:?}", new.name);
-    let create = cluster.call(&operation, request, async |mut c, q| {
-        c.create_volume(q).await
-    });
+    let labels = new.labels.iter().cloned().chain([unique]).collect();
+    let pool = new.pool.clone().unwrap_or_default();
+    let create = create_restoring(cluster, new, size_bytes, pool, labels);
     // The bitmaps are allocated only after the cluster has accepted the size.
     let write = async |target: &BlockIo| {
         let transfer = Transfer {

@@ -10,6 +10,7 @@ use ashlar_platform::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
+use metadata_raft::dashboard::view::outcome_name;
 use serde::Serialize;
 
 use super::Context;
@@ -114,17 +115,11 @@ struct RunView {
 
 impl RunView {
     fn new(run: &pb::ScheduleRun) -> Self {
-        use pb::ScheduleOutcome as Outcome;
         Self {
             due_unix_ms: run.due_unix_ms,
             began_unix_ms: run.began_unix_ms,
             ended_unix_ms: run.ended_unix_ms,
-            outcome: match run.outcome() {
-                Outcome::Running | Outcome::Unspecified => "running",
-                Outcome::Done => "done",
-                Outcome::Failed => "failed",
-                Outcome::Skipped => "skipped",
-            },
+            outcome: outcome_name(run.outcome()),
             message: run.message.clone(),
         }
     }

@@ -179,23 +179,25 @@ async function overview(now) {
 const tags = (labels) => Object.entries(labels).map(([key, value]) => h("span", { class: "tag" }, `${key}=${value}`));
 const option = (value, text) => h("option", { value, selected: false }, text);
 
+// A search form. `apply` stores the filter text before each refresh; `selects` are [title, element].
+function searchForm(value, placeholder, apply, selects = []) {
+  const filter = h("input", { id: "filter", type: "search", value, placeholder, autocomplete: "off" });
+  const changed = () => { apply(filter.value); refresh(); };
+  let typing = 0;
+  filter.addEventListener("input", () => { clearTimeout(typing); typing = setTimeout(changed, 250); });
+  for (const [, select] of selects) select.addEventListener("change", changed);
+  const form = h("form", { class: "tools", role: "search" }, [["Filter", filter], ...selects].map(([title, field]) => h("label", {}, title, field)));
+  form.addEventListener("submit", (event) => { event.preventDefault(); changed(); });
+  return form;
+}
+
 function volumeTools() {
-  const filter = h("input", { id: "filter", type: "search", value: volumes.filter, placeholder: "name, label, pool or node", autocomplete: "off" });
   const state = h("select", {}, ["all", "ok", "degraded", "waiting", "attached", "detached"].map((word) => option(word, word)));
   const sort = h("select", {}, [["name", "name"], ["size", "size"], ["used", "used space"], ["health", "health"], ["iops", "IOPS"], ["bytes", "throughput"], ["latency", "latency"]].map(([value, text]) => option(value, text)));
   state.value = volumes.state;
   sort.value = volumes.sort;
-  const changed = () => {
-    Object.assign(volumes, { filter: filter.value, state: state.value, sort: sort.value, page: 1 });
-    refresh();
-  };
-  let typing = 0;
-  filter.addEventListener("input", () => { clearTimeout(typing); typing = setTimeout(changed, 250); });
-  state.addEventListener("change", changed);
-  sort.addEventListener("change", changed);
-  const form = h("form", { class: "tools", role: "search" }, h("label", {}, "Filter", filter), h("label", {}, "State", state), h("label", {}, "Sort by", sort));
-  form.addEventListener("submit", (event) => { event.preventDefault(); changed(); });
-  return form;
+  const apply = (filter) => Object.assign(volumes, { filter, state: state.value, sort: sort.value, page: 1 });
+  return searchForm(volumes.filter, "name, label, pool or node", apply, [["State", state], ["Sort by", sort]]);
 }
 
 function turn(by) {
@@ -268,15 +270,7 @@ async function auditList() {
   h("p", { class: "soft" }, "These are the leader's most recent entries. The members' logs have the full history.")];
 }
 
-function snapshotTools() {
-  const filter = h("input", { id: "filter", type: "search", value: snapshots.filter, placeholder: "snapshot or volume name", autocomplete: "off" });
-  const changed = () => { snapshots.filter = filter.value; refresh(); };
-  let typing = 0;
-  filter.addEventListener("input", () => { clearTimeout(typing); typing = setTimeout(changed, 250); });
-  const form = h("form", { class: "tools", role: "search" }, h("label", {}, "Filter", filter));
-  form.addEventListener("submit", (event) => { event.preventDefault(); changed(); });
-  return form;
-}
+const snapshotTools = () => searchForm(snapshots.filter, "snapshot or volume name", (filter) => { snapshots.filter = filter; });
 
 async function snapshotList() {
   const found = await ask("snapshots", snapshots);

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use ashlar_proto::rpc::metadata::ScheduleOutcome;
 use serde::{Deserialize, Serialize};
 
 /// How busy something is, over the last seconds.
@@ -528,4 +529,14 @@ pub struct Run {
     pub outcome: String,
     /// Why it failed, was skipped or waits.
     pub message: String,
+}
+
+/// The name of a run's outcome, here and in the CLI's output.
+pub fn outcome_name(outcome: ScheduleOutcome) -> &'static str {
+    match outcome {
+        ScheduleOutcome::Running | ScheduleOutcome::Unspecified => "running",
+        ScheduleOutcome::Done => "done",
+        ScheduleOutcome::Failed => "failed",
+        ScheduleOutcome::Skipped => "skipped",
+    }
 }

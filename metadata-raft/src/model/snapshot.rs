@@ -75,6 +75,11 @@ impl Snapshot {
         matches!(self.state, SnapshotState::Pending | SnapshotState::Ready)
     }
 
+    /// Whether listings include it: it does not exist only for clones.
+    pub fn is_listed(&self) -> bool {
+        self.state != SnapshotState::Hidden && !self.for_clone
+    }
+
     /// Whether it is on its way out.
     pub fn is_deleting(&self) -> bool {
         matches!(self.state, SnapshotState::Deleting { .. })

@@ -40,9 +40,8 @@ fn physical_disks() -> Vec<PathBuf> {
 
 fn describe(path: &Path) -> Result<String, String> {
     let options = OpenOptions {
-        write: false,
         direct: true,
-        exclusive: false,
+        ..OpenOptions::inspect()
     };
     let disk = DiskFile::open(path, options).map_err(|error| error.to_string())?;
     let (size, sector) = (size::format(disk.size()), disk.logical_sector());

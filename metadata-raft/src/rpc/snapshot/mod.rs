@@ -157,7 +157,7 @@ pub(crate) async fn list_snapshots(
         let mut snapshots: Vec<_> = found
             .filter(|s| volume.is_none_or(|v| v == s.volume))
             // Snapshots that exist only for clones are not listed (C2).
-            .filter(|s| s.state != SnapshotState::Hidden && !s.for_clone)
+            .filter(|s| s.is_listed())
             .take(size + 1)
             .map(|s| (s.id, message(state, view, s)))
             .collect();

@@ -25,7 +25,7 @@ pub(super) fn snapshots(state: &State, query: &str) -> Result<view::Snapshots, S
     let filter = filter.unwrap_or_default().to_lowercase();
     let volume = |s: &Snapshot| state.volume(s.volume).map_or("", |v| v.name.as_str());
     let mut found: Vec<_> = state.snapshots().iter().collect();
-    found.retain(|s| s.state != SnapshotState::Hidden && !s.for_clone);
+    found.retain(|s| s.is_listed());
     found.retain(|s| s.name.contains(&filter) || volume(s).contains(&filter));
     found.sort_by_key(|s| Reverse((s.created_unix_ms, s.id)));
     let row = |s: &Snapshot| view::Snapshot {
@@ -61,13 +61,7 @@ fn row(state: &State, schedule: &Schedule) -> view::Schedule {
     let time = |unix_ms: u64| Some(unix_ms).filter(|ms| *ms > 0);
     let run = |run: pb::ScheduleRun| view::Run {
         due_unix_ms: run.due_unix_ms,
-        outcome: match run.outcome() {
-            pb::ScheduleOutcome::Running | pb::ScheduleOutcome::Unspecified => "running",
-            pb::ScheduleOutcome::Done => "done",
-            pb::ScheduleOutcome::Failed => "failed",
-            pb::ScheduleOutcome::Skipped => "skipped",
-        }
-        .to_owned(),
+        outcome: view::outcome_name(run.outcome()).to_owned(),
         message: run.message,
     };
     view::Schedule {

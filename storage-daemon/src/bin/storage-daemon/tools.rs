@@ -97,9 +97,8 @@ pub(super) fn format(arguments: &Format) -> anyhow::Result<()> {
 /// Prints `blank`, `foreign` or `ashlar DISK-ID`. It takes no lock, so the disk may be in use.
 pub(super) fn probe_disk(arguments: &Probe) -> anyhow::Result<()> {
     let options = OpenOptions {
-        write: false,
         direct: true,
-        exclusive: false,
+        ..OpenOptions::inspect()
     };
     let line = match disk_file::contents(&DiskFile::open(&arguments.disk, options)?)? {
         Contents::Blank => "blank".to_owned(),
