@@ -67,6 +67,9 @@ pub enum Command {
     /// Manage volumes and clones
     #[command(subcommand)]
     Volume(commands::volume::VolumeCommand),
+    /// List, restore and purge deleted volumes
+    #[command(subcommand)]
+    Trash(commands::trash::TrashCommand),
     /// Manage point-in-time snapshots of volumes
     #[command(subcommand)]
     Snapshot(commands::snapshot::SnapshotCommand),

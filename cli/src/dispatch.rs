@@ -8,7 +8,7 @@ use crate::args::{self, Cli, ClusterCommand, Command};
 use crate::client::{self, Metadata};
 use crate::commands::{
     Context, Running, backup, certs, cluster, dashboard, dev, disk, doctor, metadata, node, pool,
-    replica, schedule, scrub, snapshot, support_bundle, top, version, volume,
+    replica, schedule, scrub, snapshot, support_bundle, top, trash, version, volume,
 };
 use crate::error::{CliError, Result};
 use crate::output::{self, Output};
@@ -52,6 +52,7 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Disk(command) => boxed(disk::run(command, &mut context(&cli)?)).await,
         Command::Pool(command) => boxed(pool::run(command, &mut context(&cli)?)).await,
         Command::Volume(command) => volume::run(command, &mut context(&cli)?).await,
+        Command::Trash(command) => boxed(trash::run(command, &mut context(&cli)?)).await,
         Command::Snapshot(command) => boxed(snapshot::run(command, &mut context(&cli)?)).await,
         Command::Backup(command) => match backup::run_alone(command, output).await {
             Some(result) => result,

@@ -1,6 +1,7 @@
 //! Kubernetes object lists from `kubectl get`, in JSON or YAML. Reading them from a file means that
 //! the CLI needs no Kubernetes credentials.
 
+use std::collections::HashMap;
 use std::path::Path;
 
 use ashlar_platform::input::file;
@@ -71,6 +72,13 @@ pub fn objects<'a>(list: &'a Value, kind: &str) -> std::result::Result<&'a [Valu
         true => Err(format!("it contains objects other than {kind}s")),
         false => Ok(objects),
     }
+}
+
+/// `NAMESPACE/NAME` of the claim that a volume with these labels was provisioned for.
+pub fn claim_of(labels: &HashMap<String, String>) -> Option<String> {
+    let namespace = labels.get("csi.storage.k8s.io/pvc/namespace")?;
+    let name = labels.get("csi.storage.k8s.io/pvc/name")?;
+    Some(format!("{namespace}/{name}"))
 }
 
 #[cfg(test)]

@@ -130,6 +130,13 @@ pub const REPLICAS_TO_DROP: Metric = Metric::gauge(
     &[],
     "Deleted or moved replicas whose removal their disk has not yet confirmed",
 );
+/// Space that the trash holds.
+pub const TRASH_BYTES: Metric = Metric::gauge(
+    "ashlar_metadata_trash_bytes",
+    Unit::Bytes,
+    &[],
+    "Space used by the volumes in the trash, with all their replicas and snapshots",
+);
 /// Schedules of which something was not done.
 pub const SCHEDULE_FAILING: Metric = Metric::gauge(
     "ashlar_metadata_schedule_failing",
@@ -230,6 +237,7 @@ pub const ALL: &[Metric] = &[
     REPLICAS,
     SNAPSHOTS,
     REPLICAS_TO_DROP,
+    TRASH_BYTES,
     REPLICAS_TO_MOVE,
     SCRUBS_RUNNING,
     SCRUBS_OVERDUE,

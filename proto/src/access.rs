@@ -195,6 +195,10 @@ pub const PROCEDURES: &[Procedure] = &[
     changes("ashlar.metadata.v1.Metadata/UpdateSchedule", ADMINS),
     // Routine like a heartbeat. The snapshots of a run are audited.
     reads("ashlar.metadata.v1.Metadata/PollBackupRuns", BACKUP_WORKERS),
+    changes("ashlar.metadata.v1.Metadata/SetTrashRetention", ADMINS),
+    reads("ashlar.metadata.v1.Metadata/ListTrash", ADMINS),
+    changes("ashlar.metadata.v1.Metadata/RestoreVolume", ADMINS),
+    changes("ashlar.metadata.v1.Metadata/PurgeVolume", CONTROLLERS),
     reads("ashlar.raft.v1.Raft/AppendEntries", MEMBERS),
     reads("ashlar.raft.v1.Raft/Vote", MEMBERS),
     reads("ashlar.raft.v1.Raft/TransferLeader", MEMBERS),

@@ -20,6 +20,7 @@ pub mod scrub;
 pub mod snapshot;
 pub mod support_bundle;
 pub mod top;
+pub mod trash;
 pub mod version;
 pub mod volume;
 

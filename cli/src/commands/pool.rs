@@ -1,7 +1,9 @@
 //! `ashlar pool`: disk selection and defaults for volumes.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use ashlar_platform::input::duration;
 use ashlar_platform::input::labels::Labels;
 use ashlar_platform::os::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
@@ -112,6 +114,10 @@ pub struct SpecArgs {
     /// Choose which clones are flattened in the background [default for a new pool: orphaned]
     #[arg(long, value_enum)]
     flatten: Option<Flatten>,
+    /// Keep deleted volumes in the trash for this long, such as 7d; 0 turns the trash off [default
+    /// for a new pool: 0]
+    #[arg(long, value_name = "DURATION", value_parser = duration::seconds)]
+    trash_retention: Option<u64>,
 }
 
 impl SpecArgs {
@@ -143,6 +149,29 @@ impl SpecArgs {
             && !self.no_selector
             && self.overprovision.is_none()
             && self.flatten.is_none()
+            && self.trash_retention.is_none()
+    }
+
+    /// Sets the trash retention, which is a separate request, and returns the resulting pool.
+    async fn set_trash_retention(&self, pool: pb::Pool, context: &mut Context) -> Result<pb::Pool> {
+        let changed = self
+            .trash_retention
+            .filter(|s| *s != pool.trash_retention_seconds);
+        let Some(seconds) = changed else {
+            return Ok(pool);
+        };
+        let doing = format!("set the trash retention of pool {:?}", pool.name);
+        let request = pb::SetTrashRetentionRequest {
+            request_id: request_id(),
+            pool: pool.name,
+            seconds,
+        };
+        context
+            .metadata
+            .call(&doing, request, async |mut c, q| {
+                c.set_trash_retention(q).await
+            })
+            .await
     }
 }
 
@@ -161,6 +190,10 @@ struct PoolView {
     used_bytes: u64,
     provisioned_bytes: u64,
     volumes: u32,
+    trash_retention_seconds: u64,
+    /// Included in `volumes`.
+    trash_volumes: u32,
+    trash_bytes: u64,
 }
 
 impl PoolView {
@@ -187,6 +220,28 @@ impl PoolView {
             used_bytes: pool.used_bytes,
             provisioned_bytes: pool.provisioned_bytes,
             volumes: pool.volume_count,
+            trash_retention_seconds: pool.trash_retention_seconds,
+            trash_volumes: pool.trash_volume_count,
+            trash_bytes: pool.trash_bytes,
+        }
+    }
+
+    fn trash(&self) -> String {
+        const DAY: u64 = 24 * 3600;
+        let retention = match self.trash_retention_seconds {
+            0 => "off".to_owned(),
+            seconds if seconds.is_multiple_of(DAY) => format!("retention {}d", seconds / DAY),
+            seconds => format!(
+                "retention {}",
+                humantime::format_duration(Duration::from_secs(seconds))
+            ),
+        };
+        match self.trash_volumes {
+            0 => retention,
+            count => format!(
+                "{retention}; {count} volume(s) use {}",
+                size::format(self.trash_bytes)
+            ),
         }
     }
 }
@@ -233,7 +288,7 @@ async fn create(name: &str, spec: &SpecArgs, context: &mut Context) -> Result<()
             async |mut c, q| c.create_pool(q).await,
         )
         .await?;
-    let view = PoolView::new(pool);
+    let view = PoolView::new(spec.set_trash_retention(pool, context).await?);
     let sentence = format!(
         "created pool {}: {} disk(s), {}",
         view.name,
@@ -292,6 +347,7 @@ async fn show(name: &str, context: &mut Context) -> Result<()> {
         ("Used", size::format(view.used_bytes)),
         ("Provisioned", size::format(view.provisioned_bytes)),
         ("Volumes", view.volumes.to_string()),
+        ("Trash", view.trash()),
     ];
     context.output.object(&view, &fields)
 }
@@ -315,7 +371,7 @@ async fn update(name: &str, spec: &SpecArgs, context: &mut Context) -> Result<()
             async |mut c, q| c.update_pool(q).await,
         )
         .await?;
-    let view = PoolView::new(pool);
+    let view = PoolView::new(spec.set_trash_retention(pool, context).await?);
     let sentence = format!("updated pool {}", view.name);
     context.output.done(&view, &sentence)
 }

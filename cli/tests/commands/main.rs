@@ -14,4 +14,5 @@ mod scrubs;
 mod snapshots;
 mod standalone;
 mod top;
+mod trash;
 mod volumes;

@@ -190,7 +190,7 @@ impl Wish {
             && self.is_remains(&volume, &self.wanted(metadata, &volume).await?)
         {
             let doing = format!("delete partially created volume {}", self.csi_name);
-            delete(metadata, &doing, volume.volume_id).await?;
+            discard(metadata, &doing, volume.volume_id).await?;
         }
         outcome
     }
@@ -387,8 +387,26 @@ fn not_yet(error: Error) -> Error {
     }
 }
 
+/// Deletes a volume past the trash, which would otherwise gain one with each retry of a creation.
+async fn discard(metadata: &Metadata, doing: &str, volume_id: Vec<u8>) -> Result<()> {
+    let deleted = delete(metadata, doing, volume_id.clone()).await?;
+    if deleted.trash_expires_unix_ms == 0 {
+        return Ok(());
+    }
+    let request = pb::PurgeVolumeRequest {
+        request_id: request_id(),
+        volume_id,
+    };
+    let purged = metadata.ask(doing, request, async |mut c, q| c.purge_volume(q).await);
+    purged.await.map(drop)
+}
+
 /// Deletes a volume. One that is not there: OK.
-async fn delete(metadata: &Metadata, doing: &str, volume_id: Vec<u8>) -> Result<()> {
+async fn delete(
+    metadata: &Metadata,
+    doing: &str,
+    volume_id: Vec<u8>,
+) -> Result<pb::DeleteVolumeResponse> {
     let request = pb::DeleteVolumeRequest {
         request_id: request_id(),
         volume_id,
@@ -397,8 +415,8 @@ async fn delete(metadata: &Metadata, doing: &str, volume_id: Vec<u8>) -> Result<
         .ask(doing, request, async |mut c, q| c.delete_volume(q).await)
         .await;
     match deleted {
-        Err(error) if error.code() != Code::NotFound => Err(error),
-        _ => Ok(()),
+        Err(error) if error.code() == Code::NotFound => Ok(pb::DeleteVolumeResponse::default()),
+        other => other,
     }
 }
 

@@ -31,6 +31,7 @@ use super::schedule::{Outcome, Run, Schedule, ScheduleId, UpdateSchedule};
 use super::scrub::ScrubCounts;
 use super::snapshot::SnapshotGroup;
 use super::tickets::{Seed, TicketPolicy};
+use super::trash;
 use super::volume::{AttachMode, Format, Parent, Source, Volume};
 
 /// Identifies a request: a retry with the same id gets the same answer.
@@ -425,6 +426,36 @@ pub enum Operation {
         /// The target of the move.
         to: DiskId,
     },
+    /// Sets how long a pool's deleted volumes stay in the trash.
+    SetTrashRetention {
+        /// The pool's name.
+        pool: String,
+        /// 0 turns the trash off.
+        seconds: u64,
+    },
+    /// [`Self::DeleteVolume`] that uses the pool's trash (docs/internals/metadata.md, D1).
+    TrashVolume {
+        /// The volume.
+        volume: VolumeId,
+        /// The leader's clock.
+        now_unix_ms: u64,
+    },
+    /// Takes a volume out of the trash (D2).
+    RestoreVolume {
+        /// The volume.
+        volume: VolumeId,
+        /// Its new name; empty keeps the former one.
+        name: String,
+    },
+    /// Deletes a volume from the trash (D3).
+    PurgeVolume(VolumeId),
+    /// Deletes volumes from the trash if they have expired (D3).
+    ExpireTrash {
+        /// The candidates.
+        volumes: Vec<VolumeId>,
+        /// The leader's clock.
+        now_unix_ms: u64,
+    },
 }
 
 impl Operation {
@@ -511,6 +542,11 @@ impl Operation {
             Self::RaiseFloor { .. } => floor::LEVEL,
             Self::SaveScrub(_) => scrub::CHECKPOINT_LEVEL,
             Self::SplitVolume { .. } | Self::MoveGroups(_) | Self::CancelMove { .. } => SPLIT_LEVEL,
+            Self::SetTrashRetention { .. }
+            | Self::TrashVolume { .. }
+            | Self::RestoreVolume { .. }
+            | Self::PurgeVolume(_)
+            | Self::ExpireTrash { .. } => trash::LEVEL,
         }
     }
 }

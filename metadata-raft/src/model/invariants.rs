@@ -14,6 +14,7 @@ use super::apply::publications::check_uses;
 use super::apply::sharing::check_sharing;
 use super::drain::{Part, Service};
 use super::snapshot::{Snapshot, SnapshotState, Snapshots};
+use super::trash::check_trash;
 use super::volume::{AttachMode, FormatState, Group, Replica, Volume};
 use super::{DiskUse, PoolUse, State, validate};
 
@@ -224,10 +225,7 @@ fn check_layers(volume: &Volume) -> Check {
         && volume.readers.is_empty()
         && volume.publications.is_empty()
         && !volume.is_snapshot_pending();
-    require(
-        !volume.hidden || (unused && !volume.layers.live.is_empty()),
-        "a deleted volume is kept for its snapshots, and unused",
-    )
+    require(!volume.hidden || unused, "a deleted volume is unused")
 }
 
 /// Checks a volume by itself.
@@ -381,6 +379,7 @@ pub fn check_state(state: &State) -> Check {
     }
     check_sharing(state)?;
     check_absent(state)?;
+    check_trash(state)?;
     check_uses(state)?;
     require(
         state.volume_by_name.len() == state.volumes.values().filter(|v| !v.hidden).count(),

@@ -24,6 +24,7 @@ mod snapshot;
 #[cfg(test)]
 mod tests;
 mod tickets;
+mod trash;
 pub mod validate;
 pub mod view;
 mod volume;
@@ -67,6 +68,7 @@ pub use self::schedule::{
 pub use self::scrub::{Scrub, ScrubCounts};
 pub use self::snapshot::{Snapshot, SnapshotGroup, SnapshotState, Snapshots};
 pub use self::tickets::{FormerTicketKey, Seed, TicketKey, TicketPolicy, Tickets};
+pub use self::trash::TrashEntry;
 pub use self::volume::{
     AttachMode, Attachment, Format, FormatState, Group, Parent, Replica, Source, Volume,
     share_bytes,
@@ -144,6 +146,7 @@ pub struct State {
     floors: Floors,
     rebuilt: rebuilt::Rebuilt,
     splits: BTreeMap<VolumeId, FirstSplit>,
+    trash: trash::Trash,
     tickets: Tickets,
     /// What every member, daemon and volume client speaks, and the release that raised it; `None`: the first level.
     level: Option<(u32, String)>,

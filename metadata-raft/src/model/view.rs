@@ -304,6 +304,10 @@ pub fn pool(state: &State, pool: &Pool, space: impl Fn(&Disk) -> (u64, u64)) -> 
         used_bytes: 0,
         provisioned_bytes: usage.provisioned_bytes,
         volume_count: usage.volumes,
+        trash_retention_seconds: state.trash_retention(pool.id),
+        // Only the leader knows the space that volumes use.
+        trash_volume_count: 0,
+        trash_bytes: 0,
     };
     for disk in state.disks() {
         if state

@@ -9,7 +9,7 @@
 //! - who may attach: a volume is published to one node exclusively, or to any number read-only, or to be shared;
 //! - a volume has readers (R10) or a holder who may write, and what readers read is clean and made; a daemon may care for it beside them;
 //! - at most one snapshot number is reserved and not settled, the highest (docs/internals/snapshots.md, S1);
-//! - a hidden volume has live snapshots, and nobody uses it or may;
+//! - a hidden volume has live snapshots or is in the trash, and nobody uses it or may;
 //! - only a clone's replicas inherit, and one that does not never begins to (docs/internals/snapshots.md, C1 to C7);
 //! - a volume that is being reverted, or that a backup is restored to, is opened for that only.
 
@@ -202,7 +202,7 @@ pub struct Volume {
     pub reader_revoked: bool,
     /// Which snapshots are live (S6).
     pub layers: LayerList,
-    /// It was deleted and is kept for its snapshots only: its name is free, and nobody finds it.
+    /// It was deleted and is kept for its snapshots or in the trash: its name is free, and nobody finds it.
     pub hidden: bool,
     /// Where blocks come from that it never wrote itself (C1).
     pub parent: Option<Parent>,

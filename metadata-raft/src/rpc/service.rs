@@ -15,8 +15,8 @@ use super::router::{ATTEMPT_TIMEOUT, confirmed_cluster, route};
 use super::snapshot::{self, reader};
 use super::volume::watch::{self, EventStream};
 use super::volume::{
-    attach, clones, floors, force_promote, io_reports, migrate, modify, provision, publications,
-    replicas, scrubs, sharing,
+    attach, clones, deletion, floors, force_promote, io_reports, migrate, modify, provision,
+    publications, replicas, scrubs, sharing,
 };
 use super::{schedules, tickets, views};
 use crate::context::Context;
@@ -126,6 +126,7 @@ routed! {
     pools::update_pool: pb::UpdatePoolRequest => pb::Pool;
     pools::delete_pool: pb::DeletePoolRequest => pb::DeletePoolResponse;
     pools::list_pools: pb::ListPoolsRequest => pb::ListPoolsResponse;
+    pools::set_trash_retention: pb::SetTrashRetentionRequest => pb::Pool;
     recovery::restore_state: pb::RestoreStateRequest => pb::RestoreStateResponse;
     schedules::create_schedule: pb::CreateScheduleRequest => pb::Schedule;
     schedules::list_schedules: pb::ListSchedulesRequest => pb::ListSchedulesResponse;
@@ -149,6 +150,10 @@ routed! {
     clones::flatten_volume: pb::FlattenVolumeRequest => pb::Volume;
     clones::begin_revert: pb::BeginRevertRequest => pb::Volume;
     clones::end_revert: pb::EndRevertRequest => pb::Volume;
+    deletion::delete_volume: pb::DeleteVolumeRequest => pb::DeleteVolumeResponse;
+    deletion::list_trash: pb::ListTrashRequest => pb::ListTrashResponse;
+    deletion::restore_volume: pb::RestoreVolumeRequest => pb::Volume;
+    deletion::purge_volume: pb::PurgeVolumeRequest => pb::PurgeVolumeResponse;
     floors::raise_floor: pb::RaiseFloorRequest => pb::RaiseFloorResponse;
     force_promote::promote_replica: pb::PromoteReplicaRequest => pb::PromoteReplicaResponse;
     io_reports::report_activity: pb::ReportActivityRequest => pb::ReportActivityResponse;
@@ -158,7 +163,6 @@ routed! {
     provision::get_volume: pb::GetVolumeRequest => pb::Volume;
     provision::list_volumes: pb::ListVolumesRequest => pb::ListVolumesResponse;
     provision::resize_volume: pb::ResizeVolumeRequest => pb::Volume;
-    provision::delete_volume: pb::DeleteVolumeRequest => pb::DeleteVolumeResponse;
     provision::create_volume: pb::CreateVolumeRequest => pb::Volume, create_timeout;
     publications::publish_volume: pb::PublishVolumeRequest => pb::Volume;
     publications::unpublish_volume: pb::UnpublishVolumeRequest => pb::Volume;

@@ -45,7 +45,7 @@ use crate::reconcilers::cluster::{
 };
 use crate::reconcilers::schedule;
 use crate::reconcilers::volume::{
-    evict, idle, offline_rebuild, rebuild, relocate, scrub, snapshot_gc,
+    evict, idle, offline_rebuild, rebuild, relocate, scrub, snapshot_gc, trash,
 };
 use crate::rpc::service::Service;
 
@@ -199,6 +199,7 @@ impl Running {
             Box::pin(evict::run(cx.clone(), options.replace_after)),
             Box::pin(scrub::run(cx.clone(), options.scrub_interval)),
             Box::pin(snapshot_gc::run(cx.clone())),
+            Box::pin(trash::run(cx.clone())),
             Box::pin(io_history::run(cx.clone())),
             Box::pin(ticket_keys::run(cx.clone())),
             Box::pin(schedule::run(cx.clone())),

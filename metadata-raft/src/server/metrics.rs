@@ -33,7 +33,7 @@ struct Counts {
 }
 
 impl Counts {
-    /// For a deleted volume that is kept for its snapshots, only the replicas count.
+    /// For a deleted volume, only the replicas count.
     fn add(&mut self, state: &State, volume: &Volume) {
         for (_, replica) in volume.all_replicas() {
             match replica.state {
@@ -120,6 +120,8 @@ fn collect_cluster(scrape: &Scrape, state: &State, view: &View<'_>) {
     put(&metrics::REPLICAS, "rebuilding", counts.rebuilding);
     put(&metrics::REPLICAS, "stale", counts.stale);
     scrape.set(&metrics::REPLICAS_TO_DROP, &[], state.garbage_count());
+    let trash = state.trash().map(|(volume, _)| view.volume_bytes(volume));
+    scrape.set(&metrics::TRASH_BYTES, &[], trash.sum::<u64>());
 
     let [pending, ready, deleting, hidden] = state.snapshots().counts();
     scrape.set(&metrics::SNAPSHOTS, &["pending"], pending);

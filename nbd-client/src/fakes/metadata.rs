@@ -256,6 +256,10 @@ unserved! {
     set_volume_labels(SetVolumeLabelsRequest) -> Volume;
     migrate_volume(MigrateVolumeRequest) -> Volume;
     delete_volume(DeleteVolumeRequest) -> DeleteVolumeResponse;
+    set_trash_retention(SetTrashRetentionRequest) -> Pool;
+    list_trash(ListTrashRequest) -> ListTrashResponse;
+    restore_volume(RestoreVolumeRequest) -> Volume;
+    purge_volume(PurgeVolumeRequest) -> PurgeVolumeResponse;
     publish_volume(PublishVolumeRequest) -> Volume;
     unpublish_volume(UnpublishVolumeRequest) -> Volume;
     detach_volume(DetachVolumeRequest) -> Volume;

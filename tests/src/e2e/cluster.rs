@@ -292,6 +292,14 @@ impl Cluster {
         std::fs::write(self.disk_faults().join(name), "write sync").expect("a list of faults");
     }
 
+    /// Waits until the cluster runs at the feature level of this release.
+    pub fn wait_feature_level(&self) {
+        wait_until("the feature level", Duration::from_secs(120), || {
+            let status = self.json(&["cluster", "status"]);
+            (status["feature_level"] == status["this_program_speaks"]).then_some(())
+        });
+    }
+
     /// Bytes that each disk has in use.
     pub fn used_by_disk(&self) -> Vec<u64> {
         let disks = self.json(&["disk", "list"]);

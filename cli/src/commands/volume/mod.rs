@@ -18,7 +18,7 @@ use ashlar_proto::rpc::metadata as pb;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
-use self::view::VolumeView;
+pub(super) use self::view::VolumeView;
 use super::{Context, SelectorArgs, pool, snapshot};
 use crate::error::{CliError, Result};
 use crate::progress::{WaitArgs, wait_in_sync};
@@ -51,8 +51,8 @@ pub enum VolumeCommand {
         #[arg(value_parser = size::argument)]
         size: u64,
     },
-    /// Delete a detached volume. Its snapshots, and any data that snapshots or clones reference,
-    /// are kept
+    /// Delete a detached volume, or move it to the trash if its pool has a retention. Its
+    /// snapshots, and any data that snapshots or clones reference, are kept
     Delete {
         /// Select the volume by name or ID
         volume: String,
@@ -236,6 +236,8 @@ struct DeletedView {
     snapshots: usize,
     /// Volumes that inherit from it: what they need of it stays.
     clones: usize,
+    /// Until when the volume can be restored; `None` if it is not in the trash.
+    trash_expires_unix_ms: Option<u64>,
 }
 
 async fn delete(name: &str, yes: bool, context: &mut Context) -> Result<()> {
@@ -270,7 +272,7 @@ async fn delete(name: &str, yes: bool, context: &mut Context) -> Result<()> {
         volume_id: volume.volume_id.clone(),
     };
     let doing = format!("delete volume {:?}", volume.name);
-    context
+    let deleted = context
         .metadata
         .call(&doing, request, async |mut c, q| c.delete_volume(q).await)
         .await?;
@@ -280,8 +282,13 @@ async fn delete(name: &str, yes: bool, context: &mut Context) -> Result<()> {
         deleted: true,
         snapshots,
         clones,
+        trash_expires_unix_ms: Some(deleted.trash_expires_unix_ms).filter(|ms| *ms > 0),
     };
     let mut sentence = format!("deleted volume {}", view.name);
+    if let Some(expires) = view.trash_expires_unix_ms {
+        let until = output::time(expires);
+        sentence.push_str(&format!("; it stays in the trash until {until}"));
+    }
     if view.snapshots > 0 {
         sentence.push_str(&format!(
             "; its {} snapshot(s) are kept (`ashlar snapshot list {}`)",

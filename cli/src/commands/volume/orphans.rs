@@ -23,18 +23,13 @@ use serde_json::Value;
 use super::pv;
 use crate::commands::Context;
 use crate::error::{CliError, Kind, Result};
-use crate::kubectl;
+use crate::kubectl::{self, claim_of};
 use crate::output::{self, Column, cell};
 use crate::size;
 use crate::volume_state::primary;
 
 /// The label of volumes that the CSI driver made, with the name that Kubernetes gave them.
 const NAME_LABEL: &str = "csi.ashlar.io/name";
-/// The claim that a volume was made for.
-const CLAIM_LABELS: [&str; 2] = [
-    "csi.storage.k8s.io/pvc/namespace",
-    "csi.storage.k8s.io/pvc/name",
-];
 const HOUR_MS: u64 = 3600 * 1000;
 /// Snapshots of earlier attempts that are passed over.
 const ATTEMPTS_MAX: u32 = 100;
@@ -97,15 +92,12 @@ struct OrphanView {
 
 impl OrphanView {
     fn new(volume: &pb::Volume) -> Self {
-        let claim: Option<Vec<&str>> = (CLAIM_LABELS.iter())
-            .map(|key| volume.labels.get(*key).map(String::as_str))
-            .collect();
         Self {
             id: output::id_text(&volume.volume_id),
             name: volume.name.clone(),
             size_bytes: volume.size_bytes,
             pool: volume.pool.clone(),
-            claim: claim.map(|c| c.join("/")),
+            claim: claim_of(&volume.labels),
             created_unix_ms: volume.created_unix_ms,
             unused_since_unix_ms: volume.idle_since_unix_ms,
             deleted: false,

@@ -31,7 +31,7 @@ use self::node_identity::Owners;
 use self::replica_gc::Remains;
 use self::rollbacks::Rollbacks;
 use self::ticket_reports::TicketReports;
-use crate::model::{AttachMode, Attachment, Disk, State};
+use crate::model::{AttachMode, Attachment, Disk, State, Volume};
 use crate::planner::DiskView;
 
 /// Without a heartbeat for this long a node is dead.
@@ -421,6 +421,12 @@ impl View<'_> {
             true => (0, 0),
             false => (disk.capacity_bytes, self.used_bytes(disk.id)),
         }
+    }
+
+    /// Bytes that a volume and its snapshots use, summed over all replicas.
+    pub fn volume_bytes(&self, volume: &Volume) -> u64 {
+        let disks = volume.disks().into_iter();
+        disks.map(|disk| self.replica_bytes(disk, volume.id)).sum()
     }
 
     /// Whether a disk failed, or nobody told of it for as long as `away`.

@@ -319,7 +319,7 @@ impl State {
         let mut next = Volume::clone(&volume);
         next.layers.live.retain(|n| *n != parent.number);
         next.layers.revision += 1;
-        if next.hidden && next.layers.live.is_empty() {
+        if self.is_unreferenced(&next) {
             self.uninstall(&volume);
             return;
         }

@@ -65,7 +65,7 @@ pub fn apply(state: &mut State, command: &Command) -> Response {
 }
 
 impl Operation {
-    /// A number per variant.
+    /// A number per kind of request. A retry must have the kind of its first attempt.
     pub fn kind(&self) -> u8 {
         match self {
             Self::InitializeCluster(_) => 0,
@@ -77,7 +77,7 @@ impl Operation {
             Self::DeletePool(_) => 6,
             Self::CreateVolume(_) => 7,
             Self::ResizeVolume { .. } => 8,
-            Self::DeleteVolume(_) => 9,
+            Self::DeleteVolume(_) | Self::TrashVolume { .. } => 9,
             Self::OpenVolume(_) => 10,
             Self::CloseVolume { .. } => 11,
             Self::ChangeReplicas(_) => 12,
@@ -143,6 +143,10 @@ impl Operation {
             Self::SplitVolume { .. } => 140,
             Self::MoveGroups(_) => 141,
             Self::CancelMove { .. } => 142,
+            Self::SetTrashRetention { .. } => 150,
+            Self::RestoreVolume { .. } => 151,
+            Self::PurgeVolume(_) => 152,
+            Self::ExpireTrash { .. } => 153,
         }
     }
 
@@ -179,6 +183,7 @@ impl Operation {
                 | Self::RaiseLevel { .. }
                 | Self::EndMigration { .. }
                 | Self::NoteIdle { .. }
+                | Self::ExpireTrash { .. }
                 | Self::LeaveSharing(_)
                 | Self::HandOver { .. }
         )
@@ -321,6 +326,17 @@ fn execute(state: &mut State, operation: &Operation) -> Response {
             epoch,
             floor,
         } => state.raise_floor(*volume, *client, *epoch, floor),
+        Operation::SetTrashRetention { pool, seconds } => state.set_trash_retention(pool, *seconds),
+        Operation::TrashVolume {
+            volume,
+            now_unix_ms,
+        } => state.trash_volume(*volume, *now_unix_ms),
+        Operation::RestoreVolume { volume, name } => state.restore_volume(*volume, name),
+        Operation::PurgeVolume(volume) => state.purge_volume(*volume),
+        Operation::ExpireTrash {
+            volumes,
+            now_unix_ms,
+        } => Ok(state.expire_trash(volumes, *now_unix_ms)),
     }
 }
 
@@ -515,8 +531,9 @@ impl State {
         let volumes = self.pool_use(id).volumes;
         if volumes > 0 {
             return Err(Refusal::precondition(format!(
-                "pool {name} still has {volumes} volumes, including deleted volumes with \
-                 snapshots; delete the volumes and their snapshots first"
+                "pool {name} still has {volumes} volumes, including deleted volumes that have \
+                 snapshots or are in the trash; delete and purge the volumes and their snapshots \
+                 first"
             )));
         }
         let coming = self.migrations.values().filter(|m| m.to == id).count();
@@ -528,6 +545,7 @@ impl State {
         }
         self.pools.remove(&id);
         self.flatten_policies.remove(&id);
+        self.trash.retentions.remove(&id);
         self.pool_by_name.remove(name);
         Ok(Answer::Done)
     }

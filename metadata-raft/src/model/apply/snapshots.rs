@@ -338,7 +338,7 @@ impl State {
             next.layers.revision = volume.layers.revision + 1;
             gone.insert(*id);
         }
-        let ends = |v: &Volume| v.hidden && v.layers.live.is_empty();
+        let ends = |v: &Volume| self.is_unreferenced(v);
         let (ended, kept): (Vec<_>, Vec<_>) = nexts.into_values().partition(ends);
         let kept = self.install_all(kept)?;
         // Before volumes end: with the last clone of a hidden snapshot that snapshot goes, too.
@@ -376,20 +376,23 @@ impl State {
 
     /// Deletes a volume that nobody uses, unless to revert it: at once, or, while it has snapshots, by hiding it.
     pub(in crate::model) fn remove_or_hide(&mut self, volume: &std::sync::Arc<Volume>) -> Response {
-        if volume.is_snapshot_pending() {
-            return Err(busy(&volume.name));
-        }
         if volume.layers.live.is_empty() {
             self.uninstall(volume);
         } else {
-            let mut next = Volume::clone(volume);
-            next.hidden = true;
-            next.reverting = None;
-            next.end_hold();
-            self.install(next)?;
-            self.layers_generation += 1;
+            self.hide(volume)?;
         }
         Ok(Answer::Done)
+    }
+
+    /// Frees a deleted volume's name, and keeps its replicas.
+    pub(in crate::model) fn hide(&mut self, volume: &Volume) -> Result<(), Refusal> {
+        let mut next = volume.clone();
+        next.hidden = true;
+        next.reverting = None;
+        next.end_hold();
+        self.install(next)?;
+        self.layers_generation += 1;
+        Ok(())
     }
 }
 

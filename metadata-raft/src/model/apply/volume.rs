@@ -16,6 +16,7 @@ use ashlar_proto::limits::Limits;
 
 use super::groups::SPLIT_LEVEL;
 use super::sharing::Sharing;
+use super::snapshots::busy;
 use crate::model::cluster::{Disk, PoolSpec};
 use crate::model::command::{Answer, CreateVolume, OpenVolume, Refusal, Response};
 use crate::model::drain::Service;
@@ -44,6 +45,12 @@ impl State {
                 "volume {id} does not exist; see `ashlar volume list`"
             ))
         })?;
+        if self.trash_entry(id).is_some() {
+            return Err(Refusal::not_found(format!(
+                "volume {id} ({}) is in the trash; see `ashlar trash restore`",
+                volume.name
+            )));
+        }
         if volume.hidden {
             return Err(Refusal::not_found(format!(
                 "volume {id} ({}) was deleted; only its snapshots are left, see `ashlar snapshot \
@@ -332,8 +339,16 @@ impl State {
     }
 
     pub(in crate::model) fn delete_volume(&mut self, id: VolumeId) -> Response {
+        match self.deletable(id)? {
+            Some(volume) => self.remove_or_hide(&volume),
+            None => Ok(Answer::Done),
+        }
+    }
+
+    /// The volume, if nothing prevents its deletion; `None` if it is deleted already.
+    pub(in crate::model) fn deletable(&self, id: VolumeId) -> Result<Option<Arc<Volume>>, Refusal> {
         let Some(volume) = self.volumes.get(&id).filter(|v| !v.hidden).cloned() else {
-            return Ok(Answer::Done);
+            return Ok(None);
         };
         if let Some(user) = self.in_the_way(&volume) {
             return Err(Refusal::precondition(format!(
@@ -352,7 +367,10 @@ impl State {
                 volume.published_to()
             )));
         }
-        self.remove_or_hide(&volume)
+        if volume.is_snapshot_pending() {
+            return Err(busy(&volume.name));
+        }
+        Ok(Some(volume))
     }
 
     pub(in crate::model) fn open_volume(

@@ -31,6 +31,7 @@ use super::schedule::Schedule;
 use super::scrub::Scrub;
 use super::snapshot::Snapshot;
 use super::tickets::Tickets;
+use super::trash::TrashEntry;
 use super::volume::{Attachment, Volume};
 use super::{State, check_state};
 
@@ -93,6 +94,8 @@ pub(super) enum Record {
     Rebuilt(VolumeId, BTreeSet<DiskId>),
     ScrubCheckpoint(VolumeId, ScrubCheckpoint),
     Split(VolumeId, super::FirstSplit),
+    TrashRetention(PoolId, u64),
+    Trashed(VolumeId, TrashEntry),
 }
 
 fn config() -> bincode::config::Configuration<
@@ -150,6 +153,7 @@ impl State {
             floors: self.floors.clone(),
             rebuilt: self.rebuilt.clone(),
             splits: self.splits.clone(),
+            trash: self.trash.clone(),
             ..Self::default()
         }
     }
@@ -244,6 +248,12 @@ impl State {
         self.splits
             .iter()
             .try_for_each(|(v, s)| put(Record::Split(*v, *s)))?;
+        for (pool, seconds) in &self.trash.retentions {
+            put(Record::TrashRetention(*pool, *seconds))?;
+        }
+        for (volume, entry) in &self.trash.entries {
+            put(Record::Trashed(*volume, *entry))?;
+        }
         let bytes = bincode::serde::encode_to_vec(Record::End(count), config())?;
         out.write_all(&(bytes.len() as u32).to_le_bytes())?;
         out.write_all(&bytes)?;
@@ -346,6 +356,12 @@ impl State {
             Record::LinkFloor(clone, floor) => self.floors.restore_link(clone, floor),
             Record::Rebuilt(volume, disks) => self.rebuilt.restore(volume, disks),
             Record::Split(volume, first) => drop(self.splits.insert(volume, first)),
+            Record::TrashRetention(pool, seconds) => {
+                self.trash.retentions.insert(pool, seconds);
+            }
+            Record::Trashed(volume, entry) => {
+                self.trash.entries.insert(volume, entry);
+            }
             Record::End(_) => {}
         }
         Ok(())

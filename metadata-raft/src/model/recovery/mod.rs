@@ -406,7 +406,13 @@ impl<'a> Planner<'a> {
             volume.labels.clone_from(&backup.labels);
             // One that was only begun then may be done by now: what is there is data.
             volume.format = backup.format.clone().filter(Format::is_done);
-            volume.hidden = backup.hidden && !volume.layers.live.is_empty();
+            // D4: it may have been restored since.
+            let was_trashed = self
+                .sources
+                .backup
+                .and_then(|b| b.trash_entry(id))
+                .is_some();
+            volume.hidden = backup.hidden && !was_trashed && !volume.layers.live.is_empty();
             volume.flatten = backup.flatten;
             volume.source = backup.source;
         }

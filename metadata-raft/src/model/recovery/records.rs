@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::choose::Looked;
 use crate::model::command::{Answer, Refusal, Response};
 use crate::model::image::{IMAGE_VERSION, ImageError, Record, decode};
-use crate::model::{State, check_state};
+use crate::model::{State, check_state, trash};
 
 /// Bytes of records from which on a new step is begun.
 const STEP_BYTES: usize = 1024 * 1024;
@@ -79,6 +79,7 @@ pub(super) fn merged(registered: &State, backup: &State, looked: &Looked) -> Sta
     state.answers = Default::default();
     state.promotions.clear();
     state.scrubs.clear();
+    state.trash.entries.clear();
     state.level.clone_from(&registered.level);
     let mut renamed = BTreeMap::new();
     for node in registered.nodes.values() {
@@ -116,6 +117,7 @@ fn volume_of(record: &Record) -> Option<VolumeId> {
         | Record::Limits(volume, _)
         | Record::Migration(volume, _)
         | Record::Idle(volume, _)
+        | Record::Trashed(volume, _)
         | Record::Absent(volume, _) => Some(*volume),
         _ => None,
     }
@@ -205,14 +207,15 @@ fn root_of(state: &State, volume: VolumeId) -> VolumeId {
 impl RestoreStep {
     /// The feature level from which on every member can read the records.
     pub(in super::super) fn level(&self) -> u32 {
-        let mut rest = self.records.as_slice();
+        let (mut rest, mut level) = (self.records.as_slice(), 1);
         while let Some((length, after)) = rest.split_first_chunk::<4>() {
             let length = u32::from_le_bytes(*length) as usize;
             let Some((bytes, after)) = after.split_at_checked(length) else {
                 break;
             };
             rest = after;
-            let newer = |r: &Record| match r {
+            let needed = |r: &Record| match r {
+                Record::TrashRetention(..) | Record::Trashed(..) => trash::LEVEL,
                 Record::Level(..)
                 | Record::Limits(..)
                 | Record::Migration(..)
@@ -224,9 +227,9 @@ impl RestoreStep {
                 | Record::Split(..)
                 | Record::Floor(..)
                 | Record::LinkFloor(..)
-                | Record::Rebuilt(..) => true,
-                Record::Volume(volume) => volume.is_restoring(),
-                Record::Schedule(schedule) => schedule.is_waiting(),
+                | Record::Rebuilt(..) => 2,
+                Record::Volume(volume) if volume.is_restoring() => 2,
+                Record::Schedule(schedule) if schedule.is_waiting() => 2,
                 // All of them are named, as in `Operation::level`.
                 Record::Cluster(_)
                 | Record::Node(_)
@@ -241,13 +244,15 @@ impl RestoreStep {
                 | Record::Service(..)
                 | Record::Promotion(..)
                 | Record::Scrub(..)
-                | Record::Tickets(_) => false,
+                | Record::Volume(_)
+                | Record::Schedule(_)
+                | Record::Tickets(_) => 1,
             };
-            if decode(self.version, bytes).is_ok_and(|(r, _)| newer(&r)) {
-                return 2;
+            if let Ok((record, _)) = decode(self.version, bytes) {
+                level = level.max(needed(&record));
             }
         }
-        1
+        level
     }
 }
 

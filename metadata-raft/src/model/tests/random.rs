@@ -6,7 +6,7 @@ use ashlar_proto::placement::Placement;
 use proptest::prelude::*;
 
 use super::attachments::{eviction, maintenance, publications, readers};
-use super::volumes::{clones, snapshots};
+use super::volumes::{clones, snapshots, trash};
 use super::*;
 
 const FLASH: PoolId = PoolId([8; 16]);
@@ -59,6 +59,8 @@ enum Step {
     Modify(u8, u8),
     /// To the pool of flash disks or back, the end of that, or a note that nobody uses it.
     Migrate(u8),
+    /// Trash, restore, purge or expire the volume or a clone.
+    Trash(u8, usize),
     Retry,
 }
 
@@ -96,6 +98,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (0..3_u8).prop_map(Step::Scrub),
         3 => (0..7_u8, 0..3_u8).prop_map(|(d, n)| Step::Modify(d, n)),
         3 => (0..6_u8).prop_map(Step::Migrate),
+        4 => (0..6_u8, 0..4_usize).prop_map(|(a, v)| Step::Trash(a, v)),
         2 => Just(Step::Retry),
     ]
 }
@@ -328,6 +331,21 @@ fn operation(m: &Machine, step: &Step) -> Option<Operation> {
             labels: flash(*d > 2 && *i > 1),
             ..disk(*d)
         }),
+        Step::Trash(action, n) => {
+            let volume = m.state.volumes().nth(*n)?.id;
+            match action {
+                0 | 1 => trash::trash(volume, 0),
+                2 | 3 => Operation::RestoreVolume {
+                    volume,
+                    name: String::new(),
+                },
+                4 => Operation::PurgeVolume(volume),
+                _ => Operation::ExpireTrash {
+                    volumes: m.state.volumes().map(|v| v.id).collect(),
+                    now_unix_ms: 1000,
+                },
+            }
+        }
         Step::Retry => return None,
     })
 }
@@ -484,6 +502,7 @@ proptest! {
             name: "flash".into(),
             spec: PoolSpec { selector: flash(true), ..PoolSpec::default() },
         }));
+        m.ok(trash::retain(1));
         let mut answered = BTreeMap::<RequestKey, (Command, Response)>::new();
         for step in &steps {
             let before = m.state.volume(VOLUME).cloned();
@@ -527,6 +546,7 @@ proptest! {
         prop_assert_eq!(restored.idle, m.state.idle);
         prop_assert_eq!(restored.drawn, m.state.drawn);
         prop_assert_eq!(restored.lingering, m.state.lingering);
+        prop_assert_eq!(restored.trash, m.state.trash);
         prop_assert_eq!(restored.absent, m.state.absent);
     }
 }

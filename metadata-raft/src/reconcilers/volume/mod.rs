@@ -7,3 +7,4 @@ pub(crate) mod rebuild;
 pub(crate) mod relocate;
 pub(crate) mod scrub;
 pub(crate) mod snapshot_gc;
+pub(crate) mod trash;

@@ -240,6 +240,10 @@ requests! {
     SetVolumeLabels(r: SetVolumeLabelsRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id));
     MigrateVolume(r: MigrateVolumeRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id));
     DeleteVolume(r: DeleteVolumeRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id));
+    SetTrashRetention(r: SetTrashRetentionRequest) => Scope::changes(&r.request_id, Object::Named("pool", &r.pool));
+    ListTrash(_r: ListTrashRequest) => Scope::READS;
+    RestoreVolume(r: RestoreVolumeRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id));
+    PurgeVolume(r: PurgeVolumeRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id));
     OpenVolume(r: OpenVolumeRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id))
         .by(Actor::Opener { node: &r.node_id, volume: &r.volume_id, mode: r.mode });
     CloseVolume(r: CloseVolumeRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id))

@@ -6,6 +6,7 @@ use tonic::Status;
 
 use crate::consensus::fault::{Fault, unexpected};
 use crate::context::Context;
+use crate::leader::liveness::View;
 use crate::model::{Answer, Command, FlattenPolicy, Operation, Pool, RequestKey, view};
 use crate::rpc::convert;
 
@@ -61,7 +62,7 @@ pub(crate) async fn list_pools(
 ) -> Result<pb::ListPoolsResponse, Fault> {
     cx.consensus.linearize().await?;
     cx.with_view(|state, view| {
-        let message = |pool: &Pool| view::pool(state, pool, |disk| view.space(disk));
+        let message = |pool: &Pool| pool_message(view, pool);
         if request.name.is_empty() {
             return Ok(pb::ListPoolsResponse {
                 pools: state.pools().map(message).collect(),
@@ -74,6 +75,18 @@ pub(crate) async fn list_pools(
             pools: vec![message(pool)],
         })
     })
+}
+
+pub(crate) async fn set_trash_retention(
+    cx: &Context,
+    request: pb::SetTrashRetentionRequest,
+) -> Result<pb::Pool, Fault> {
+    let key = convert::request_key(&request.request_id)?;
+    let operation = Operation::SetTrashRetention {
+        pool: request.pool,
+        seconds: request.seconds,
+    };
+    propose_pool(cx, key, operation).await
 }
 
 /// Sets the flatten policy, which is a separate command. A retried request sets it again.
@@ -103,13 +116,18 @@ async fn propose_pool(
     operation: Operation,
 ) -> Result<pb::Pool, Fault> {
     match cx.consensus.propose(Command { request, operation }).await? {
-        Answer::Pool(pool) => Ok(pool_message(cx, &pool)),
+        Answer::Pool(pool) => Ok(cx.with_view(|_, view| pool_message(view, &pool))),
         other => Err(unexpected(&other)),
     }
 }
 
-fn pool_message(cx: &Context, pool: &Pool) -> pb::Pool {
-    cx.with_view(|state, view| view::pool(state, pool, |disk| view.space(disk)))
+fn pool_message(view: &View<'_>, pool: &Pool) -> pb::Pool {
+    let mut message = view::pool(view.state, pool, |disk| view.space(disk));
+    for (volume, _) in view.state.trash().filter(|(v, _)| v.pool == pool.id) {
+        message.trash_volume_count += 1;
+        message.trash_bytes += view.volume_bytes(volume);
+    }
+    message
 }
 
 /// Rejects the first pool until every member has joined. After that, a member without data must

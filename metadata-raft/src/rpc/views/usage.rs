@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use super::Scene;
-use super::volumes::used_bytes;
 use crate::dashboard::view;
 
 /// By a label; empty: only by pool.
@@ -17,7 +16,7 @@ pub(super) fn by(scene: &Scene<'_>, label: &str) -> view::Usage {
         row.volumes += 1;
         row.size_bytes += volume.size_bytes;
         row.provisioned_bytes += volume.size_bytes.saturating_mul(volume.replicas.into());
-        row.used_bytes += used_bytes(scene, volume);
+        row.used_bytes += scene.view.volume_bytes(volume);
     }
     let rows = rows
         .into_iter()

@@ -106,7 +106,7 @@ impl Wanted {
         match self.sort {
             Sort::Name => 0.0,
             Sort::Size => volume.size_bytes as f64,
-            Sort::Used => used_bytes(scene, volume) as f64,
+            Sort::Used => scene.view.volume_bytes(volume) as f64,
             Sort::Health => f64::from(volume_health(volume) as u8),
             Sort::Iops => rates().iops(),
             Sort::Bytes => rates().bytes_per_second(),
@@ -121,15 +121,6 @@ impl Wanted {
 fn user_name(scene: &Scene<'_>, user: &Attachment) -> String {
     let node = scene.state.node(user.node);
     node.map_or_else(|| user.client_name.clone(), |n| n.name.clone())
-}
-
-/// Used bytes, summed over all replicas.
-pub(super) fn used_bytes(scene: &Scene<'_>, volume: &Volume) -> u64 {
-    let disks = volume.disks();
-    let used = disks
-        .into_iter()
-        .map(|d| scene.view.replica_bytes(d, volume.id));
-    used.sum()
 }
 
 /// One page of matching volumes. Names sort ascending, other keys descending.
@@ -161,7 +152,7 @@ fn row(scene: &Scene<'_>, volume: &Volume) -> view::Volume {
         name: volume.name.clone(),
         pool: pool.map(|p| p.name.clone()).unwrap_or_default(),
         size_bytes: volume.size_bytes,
-        used_bytes: used_bytes(scene, volume),
+        used_bytes: scene.view.volume_bytes(volume),
         health: volume_health(volume),
         attached_to: scene
             .state

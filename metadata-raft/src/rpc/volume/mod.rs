@@ -2,6 +2,7 @@
 
 pub(crate) mod attach;
 pub(crate) mod clones;
+pub(crate) mod deletion;
 pub(crate) mod floors;
 pub(crate) mod force_promote;
 pub(crate) mod io_reports;

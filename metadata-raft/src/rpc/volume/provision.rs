@@ -1,4 +1,4 @@
-//! Volume RPCs: create, get, list, resize and delete.
+//! Volume RPCs: create, get, list and resize.
 
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::limits::Limits;
@@ -12,11 +12,10 @@ use crate::clock::unix_ms;
 use crate::consensus::fault::{Fault, unexpected};
 use crate::context::Context;
 use crate::model::{
-    self, Answer, Command, CreateVolume, Operation, Pool, RequestKey, State, validate, view,
+    self, Answer, CreateVolume, Operation, Pool, RequestKey, State, validate, view,
 };
 use crate::planner::placement::{self, Wish, growth};
 use crate::rpc::convert::{self, round_up, volume_id};
-use crate::workflows::maintenance::vacate;
 
 /// Maximum page size.
 const PAGE_MAX: u32 = 1000;
@@ -210,18 +209,6 @@ fn plan_resize(cx: &Context, id: VolumeId, size_bytes: u64) -> Result<Operation,
         }
         Ok(operation)
     })
-}
-
-pub(crate) async fn delete_volume(
-    cx: &Context,
-    request: pb::DeleteVolumeRequest,
-) -> Result<pb::DeleteVolumeResponse, Fault> {
-    let volume = volume_id(&request.volume_id)?;
-    let operation = Operation::DeleteVolume(volume);
-    let request = convert::request_key(&request.request_id)?;
-    vacate(cx, volume, None).await?;
-    cx.consensus.propose(Command { request, operation }).await?;
-    Ok(pb::DeleteVolumeResponse {})
 }
 
 /// The named pool, or the only pool if the name is empty.

@@ -410,7 +410,31 @@ fn level_4() -> (Vec<u8>, State) {
         from,
         to,
     }));
-    run(Operation::CancelMove { volume, to });
+    let (epoch, _) = run(Operation::CancelMove { volume, to });
+    run(Operation::CloseVolume {
+        volume,
+        client: CLIENT,
+        epoch,
+        clean: true,
+    });
+    run(Operation::SetTrashRetention {
+        pool: "fast".into(),
+        seconds: 60,
+    });
+    let trash = Operation::TrashVolume {
+        volume,
+        now_unix_ms: 9,
+    };
+    run(trash.clone());
+    run(Operation::RestoreVolume {
+        volume,
+        name: "restored".into(),
+    });
+    run(trash);
+    run(Operation::ExpireTrash {
+        volumes: vec![volume],
+        now_unix_ms: 10,
+    });
     ([&[2][..], &join(&commands)].concat(), state)
 }
 

@@ -116,9 +116,7 @@ fn an_attached_volume_with_a_snapshot_outgrows_a_disk() {
         ..ClusterSpec::default()
     };
     let cluster = Cluster::up(spec.with_disks("64MiB"));
-    wait_until("feature level 4", LIMIT, || {
-        (cluster.json(&["cluster", "status"])["feature_level"].as_u64()? >= 4).then_some(())
-    });
+    cluster.wait_feature_level();
     cluster.volume("v", "24MiB", 3);
     let export = Export::start(&cluster, "v");
     let mut head = connect(&export, "v");

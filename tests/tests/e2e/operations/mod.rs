@@ -8,4 +8,5 @@ mod grown_volumes;
 mod install;
 mod readiness;
 mod tiers;
+mod trash;
 mod upgrade;

@@ -144,10 +144,7 @@ fn a_scrub_resumes_across_detaches_crashes_and_moves() {
     });
     cluster.ok(&["pool", "create", "main", "--overprovision", "1000"]);
     cluster.ok(&["volume", "create", "v", "--size", "400MiB", "--groups", "4"]);
-    wait_until("the feature level", LIMIT, || {
-        let status = cluster.json(&["cluster", "status"]);
-        (status["feature_level"] == status["this_program_speaks"]).then_some(())
-    });
+    cluster.wait_feature_level();
     let attach = |node: &str| Export::start_with(&cluster, "v", node, &["--node", node]);
     let write = |stamp: u64| {
         let export = attach("node-1");

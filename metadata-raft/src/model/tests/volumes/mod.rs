@@ -7,5 +7,6 @@ pub(super) mod recovery_of_unfinished;
 pub(super) mod reverts;
 pub(super) mod schedules;
 pub(super) mod snapshots;
+pub(super) mod trash;
 
 use super::*;

@@ -10,7 +10,7 @@ use super::*;
 use crate::model::recovery::{Consent, FoundDisk, FoundReplica, Plan, Sources, plan, steps};
 
 /// A recovery from disks on which the volume was last configured at this epoch.
-fn recover(backup: &State, epoch: u64) -> Plan {
+pub(super) fn recover(backup: &State, epoch: u64) -> Plan {
     let volume = backup.volume(VOLUME).unwrap();
     let replica = |r: &Replica| ReplicaDescriptor {
         disk: r.disk,
