@@ -414,7 +414,7 @@ snapshots:
 backups:
   # Deploy the worker. Its pod needs io_uring, and so runs without a seccomp profile.
   enabled: false
-  # Secret with AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and repository keys. It is
+  # Secret with the S3 and proxy variables that docs/volumes/backup-restore.md lists, and repository keys. It is
   # mounted at /etc/ashlar/backup for `--key-file`. A PEM ca.crt in it is trusted for S3, in addition to public CAs.
   secretName: ""
   # Number of worker pods.

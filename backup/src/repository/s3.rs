@@ -7,10 +7,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use object_store::ObjectStore;
+use ashlar_platform::input::file;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key};
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
+use object_store::{Certificate, ClientOptions, ObjectStore};
 use tonic::transport::Uri;
 use url::Url;
 
@@ -48,7 +49,13 @@ fn configure(variables: impl Iterator<Item = (String, String)>) -> Result<Amazon
     let endpoints = ENDPOINT_VARIABLES.map(|name| variables.remove_entry(name));
     let endpoint = endpoints.into_iter().flatten().next();
     let is_plain = endpoint.as_ref().map(|(_, url)| url.starts_with("http://"));
-    let mut builder = AmazonS3Builder::new();
+    let bundle = variables.remove("AWS_CA_BUNDLE");
+    let authorities = bundle
+        .map(|path| read_authorities(&path))
+        .unwrap_or_default();
+    let options =
+        (authorities.into_iter()).fold(ClientOptions::new(), ClientOptions::with_root_certificate);
+    let mut builder = AmazonS3Builder::new().with_client_options(options);
     for (name, value) in variables.into_iter().chain(endpoint) {
         let Ok(key) = name.to_ascii_lowercase().parse() else {
             continue;
@@ -61,6 +68,19 @@ fn configure(variables: impl Iterator<Item = (String, String)>) -> Result<Amazon
     Ok(match is_plain {
         Some(is_plain) => builder.with_allow_http(is_plain),
         None => builder,
+    })
+}
+
+/// CAs to trust besides the system's. A bad file is no error, because the system's may suffice.
+fn read_authorities(path: &str) -> Vec<Certificate> {
+    let pem = file::read_config_text(path.as_ref()).map_err(|error| error.to_string());
+    let parsed = pem.and_then(|pem| match Certificate::from_pem_bundle(pem.as_bytes()) {
+        Ok(certificates) if !certificates.is_empty() => Ok(certificates),
+        _ => Err("expected PEM certificates".to_owned()),
+    });
+    parsed.unwrap_or_else(|error| {
+        tracing::warn!(error, "ignoring AWS_CA_BUNDLE");
+        Vec::new()
     })
 }
 

@@ -84,7 +84,7 @@ spec:
           env:
             {{- include "ashlar.env.metadata" $ | nindent 12 }}
             {{- if $b.secretName }}
-            {{- range $variable := list "AWS_ENDPOINT_URL" "AWS_REGION" "AWS_ACCESS_KEY_ID" "AWS_SECRET_ACCESS_KEY" }}
+            {{- range $variable := list "AWS_ENDPOINT_URL" "AWS_REGION" "AWS_ACCESS_KEY_ID" "AWS_SECRET_ACCESS_KEY" "AWS_SESSION_TOKEN" "AWS_ENDPOINT_URL_STS" "HTTPS_PROXY" "HTTP_PROXY" "NO_PROXY" }}
             - name: {{ $variable }}
               valueFrom:
                 secretKeyRef:

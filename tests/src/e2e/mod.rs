@@ -15,6 +15,7 @@ mod nbd;
 pub mod postgres;
 mod s3;
 mod s3_proxy;
+mod sts;
 mod tls;
 mod tools;
 pub mod uml;
@@ -28,6 +29,7 @@ pub use lost_writes::lose_writes;
 pub use nbd::{BlockNumber, NbdClient};
 pub use s3::S3Server;
 pub use s3_proxy::faulty_s3;
+pub use sts::StsMock;
 pub use tls::{Authority, RestartedDaemon, wait_data_tls};
 pub use tools::{
     Helper, binary, catch, go_tool, have, place, report_stall, run, run_ok, skipped, times,

@@ -11,14 +11,14 @@ use super::cluster::Cluster;
 use super::tools::{go_tool, have, wait_until};
 
 const ADDRESS: &str = "127.0.0.1";
-const ACCESS_KEY: &str = "ashlar";
-const SECRET_KEY: &str = "a-secret-for-tests";
+pub(super) const ACCESS_KEY: &str = "ashlar";
+pub(super) const SECRET_KEY: &str = "a-secret-for-tests";
 
 /// A running server; it and its data go when it is dropped.
 pub struct S3Server {
     child: Child,
     port: u16,
-    _directory: TempDir,
+    directory: TempDir,
 }
 
 impl S3Server {
@@ -60,7 +60,7 @@ impl S3Server {
         let server = Self {
             child,
             port,
-            _directory: directory,
+            directory,
         };
         wait_until("the S3 server", Duration::from_secs(60), || {
             let open = format!("exec 3<>/dev/tcp/{ADDRESS}/{port}");
@@ -72,6 +72,26 @@ impl S3Server {
             status.is_ok_and(|s| s.success()).then_some(())
         });
         Some(server)
+    }
+
+    /// Lets unsigned requests do everything in a bucket, except bulk deletes.
+    ///
+    /// # Panics
+    /// If the policy cannot be written.
+    pub fn allow_anonymous(&self, bucket: &str) {
+        let resources = [
+            format!("arn:aws:s3:::{bucket}"),
+            format!("arn:aws:s3:::{bucket}/*"),
+        ];
+        let policy = serde_json::json!({ "Statement": [
+            { "Effect": "Allow", "Principal": "*", "Action": "s3:*", "Resource": resources },
+        ] });
+        let meta = self
+            .directory
+            .path()
+            .join(format!("attributes/{bucket}/meta"));
+        std::fs::create_dir_all(&meta).expect("a directory");
+        std::fs::write(meta.join("policy"), policy.to_string()).expect("a policy");
     }
 
     /// Where it listens.

@@ -6,8 +6,12 @@ use std::sync::Arc;
 
 use super::S3Server;
 
+const CREDENTIALS: [&str; 2] = ["x-amz-security-token:", "authorization:"];
+
 /// Serves on loopback until the test process ends, and returns its endpoint. `status_for` gets the
 /// head of each request in lower case; a request for which it returns a status is not forwarded.
+/// The server rejects session tokens, so a request with one is forwarded unsigned
+/// ([`S3Server::allow_anonymous`]).
 ///
 /// # Panics
 /// If it cannot listen.
@@ -50,6 +54,12 @@ fn serve(
         );
     }
     let mut server = TcpStream::connect(upstream)?;
+    // A client that uses this as its HTTP proxy sends the whole URL.
+    let mut head = head.replacen(&format!(" http://{upstream}/"), " /", 1);
+    if head.contains(CREDENTIALS[0]) {
+        let is_kept = |line: &&str| !CREDENTIALS.iter().any(|name| line.starts_with(name));
+        head = head.split_inclusive('\n').filter(is_kept).collect();
+    }
     let head = format!("{}\r\nConnection: close\r\n\r\n", head.trim_end());
     server.write_all(&[head.as_bytes(), &body].concat())?;
     io::copy(&mut server, &mut client).map(drop)

@@ -1,5 +1,6 @@
 //! Backups, restores and schedules.
 
+mod credentials;
 mod images;
 mod postgres;
 mod repositories;
