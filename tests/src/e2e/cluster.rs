@@ -274,6 +274,24 @@ impl Cluster {
         serde_json::from_str(&text).unwrap_or_else(|e| panic!("{args:?}: {e}: {text}"))
     }
 
+    /// Starts a stopped storage daemon, and waits until it serves and has registered its disks.
+    /// `dev start` returns before that, and a client that attaches meanwhile excludes the replicas.
+    ///
+    /// # Panics
+    /// If that takes more than two minutes.
+    pub fn start_daemon(&self, daemon: &str) {
+        let log = self.dir().join(format!("logs/{daemon}.log"));
+        let registered = || {
+            let text = std::fs::read_to_string(&log).expect("a log");
+            text.matches("registered a disk").count()
+        };
+        let goal = registered() + self.spec.disks_per_daemon as usize;
+        self.ok(&["dev", "start", daemon]);
+        wait_until(daemon, Duration::from_secs(120), || {
+            (registered() >= goal).then_some(())
+        });
+    }
+
     /// See `ashlar_platform::disk`.
     fn disk_faults(&self) -> PathBuf {
         self.scratch("disk-faults")

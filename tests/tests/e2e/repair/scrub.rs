@@ -163,7 +163,7 @@ fn a_scrub_resumes_across_detaches_crashes_and_moves() {
     write(2);
     cluster.ok(&["dev", "kill", "daemon-3"]);
     lose_silently(&cluster, "v", &disk, &past);
-    cluster.ok(&["dev", "start", "daemon-3"]);
+    cluster.start_daemon("daemon-3");
 
     let status = || cluster.json(&["scrub", "status", "v"]);
     let wait_for_progress = |primary: &str| {
@@ -233,14 +233,14 @@ fn a_hole_that_a_rebuild_copied_is_repaired() {
     // Replica 2 is rebuilt. Then it lacks what replica 1 lacks, as if that had been its source.
     cluster.ok(&["dev", "kill", "daemon-2"]);
     assert!(write(50..51).0.stop().success());
-    cluster.ok(&["dev", "start", "daemon-2"]);
+    cluster.start_daemon("daemon-2");
     cluster.wait_redundant("v", Duration::from_secs(60));
     assert!(write(0..0).0.stop().success());
     for daemon in [1, 2] {
         let disk = disk_of(&cluster, daemon);
         cluster.ok(&["dev", "kill", &format!("daemon-{daemon}")]);
         lose_silently(&cluster, "v", &disk, &past(daemon));
-        cluster.ok(&["dev", "start", &format!("daemon-{daemon}")]);
+        cluster.start_daemon(&format!("daemon-{daemon}"));
     }
 
     let found = scrub(&cluster, "v");
@@ -266,7 +266,7 @@ fn a_disk_that_went_back_in_time_is_brought_forward() {
     let past = cluster.scratch("past.img");
     cluster.ok(&["dev", "kill", "daemon-3"]);
     std::fs::copy(&disk, &past).unwrap();
-    cluster.ok(&["dev", "start", "daemon-3"]);
+    cluster.start_daemon("daemon-3");
     let export = Export::start(&cluster, "past");
     cluster.wait_redundant("past", Duration::from_secs(40));
     let mut client = NbdClient::connect_unix(export.socket(), "past").unwrap();
@@ -286,7 +286,7 @@ fn a_disk_that_went_back_in_time_is_brought_forward() {
     // All that was written since is gone from one disk, which has acknowledged it, and says nothing.
     cluster.ok(&["dev", "kill", "daemon-3"]);
     lose_silently(&cluster, "past", &disk, &past);
-    cluster.ok(&["dev", "start", "daemon-3"]);
+    cluster.start_daemon("daemon-3");
     cluster.wait_redundant("past", Duration::from_secs(40));
     let found = scrub(&cluster, "past");
     assert_eq!(count(&found, "differing_blocks"), BLOCKS / 8, "{found}");
