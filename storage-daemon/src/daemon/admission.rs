@@ -110,7 +110,8 @@ impl Daemon {
             };
             match leave {
                 Admission::Given(generation) => {
-                    let minimum = self.verify_closed(&superblock, generation).await;
+                    let mut file = self.file.lock().await;
+                    let minimum = file.verify_closed(disk, superblock.generation, generation);
                     return Ok((superblock, minimum));
                 }
                 Admission::Unverified(generation) => {
@@ -137,19 +138,6 @@ impl Daemon {
                 });
             }
         }
-    }
-
-    /// Returns the minimum generation of a disk that is about to be opened. For a disk that was
-    /// outdated before an unverified open, that is above its current one, so it opens as damaged.
-    async fn verify_closed(&self, superblock: &Superblock, recorded: u64) -> u64 {
-        let (mut file, disk) = (self.file.lock().await, superblock.disk);
-        if file.unverified(disk).is_some_and(|found| found < recorded) {
-            file.opened(disk, recorded.max(superblock.generation + 1));
-        }
-        if let Err(error) = file.end_unverified(disk) {
-            tracing::warn!(%disk, %error, "cannot record that a disk is verified");
-        }
-        recorded.max(file.generation(disk).unwrap_or(0))
     }
 
     /// Verifies an open disk before `request` registers it, which replaces the cluster's record.
@@ -286,7 +274,7 @@ impl Daemon {
     }
 
     fn reopen_outdated(self: &Arc<Self>, disk: DiskId, generation: u64) {
-        tracing::error!(%disk,
+        tracing::error!(%disk, node = %self.node,
             "a disk that was opened while the metadata cluster was unreachable is older \
              than it was when last registered, or belongs to another node; reopening it");
         tokio::spawn(Arc::clone(self).reopen(disk, generation));

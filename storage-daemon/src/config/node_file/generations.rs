@@ -44,20 +44,46 @@ impl NodeFile {
         self.save()
     }
 
+    /// Reads the file, because a failed save may or may not have replaced it. In doubt, true.
+    fn is_saved_as_unverified(&self, disk: DiskId) -> bool {
+        match std::fs::read(&self.path) {
+            Ok(bytes) => serde_json::from_slice::<Self>(&bytes)
+                .map_or(true, |saved| saved.unverified(disk).is_some()),
+            Err(error) => error.kind() != std::io::ErrorKind::NotFound,
+        }
+    }
+
+    /// Ends the unverified state of a closed disk of generation `current`, for which the cluster has
+    /// `recorded`. Returns the minimum generation to open it with. For a disk that was outdated
+    /// before an unverified open, that is above `current`, so it opens as damaged.
+    pub fn verify_closed(&mut self, disk: DiskId, current: u64, recorded: u64) -> u64 {
+        if self.unverified(disk).is_some_and(|found| found < recorded) {
+            self.opened(disk, recorded.max(current + 1));
+        }
+        if let Err(error) = self.end_unverified(disk) {
+            tracing::warn!(%disk, %error, "cannot record that a disk is verified");
+        }
+        recorded.max(self.generation(disk).unwrap_or(0))
+    }
+
     /// The disk's generation before its first open without the cluster's answer.
     pub fn unverified(&self, disk: DiskId) -> Option<u64> {
         self.unverified.get(&disk.to_string()).copied()
     }
 
-    /// Records and saves that the disk has been compared with the cluster's generation. The disk
-    /// stays unverified if the save fails.
+    /// Records that the disk has been compared with the cluster's generation. If the file has the
+    /// disk as unverified, it stays so until a save succeeds.
     pub fn end_unverified(&mut self, disk: DiskId) -> Result<(), IdentityError> {
-        let Some((disk, found)) = self.unverified.remove_entry(&disk.to_string()) else {
+        let Some((key, found)) = self.unverified.remove_entry(&disk.to_string()) else {
             return Ok(());
         };
-        self.save().inspect_err(|_| {
-            self.unverified.insert(disk, found);
-        })
+        match self.save() {
+            Err(error) if self.is_saved_as_unverified(disk) => {
+                self.unverified.insert(key, found);
+                Err(error)
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -65,6 +91,8 @@ impl NodeFile {
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use std::collections::BTreeMap;
+    use std::fs::File;
+    use std::os::fd::AsRawFd as _;
     use std::path::Path;
 
     use super::*;
@@ -95,11 +123,45 @@ mod tests {
         assert_eq!(open().unverified(disk), Some(7));
 
         let mut unwritable = open();
-        unwritable.path = dir.path().join("missing/node.json");
+        let _open = block_saves(&mut unwritable);
         unwritable.end_unverified(disk).unwrap_err();
         assert_eq!(unwritable.unverified(disk), Some(7));
 
         open().end_unverified(disk).unwrap();
         assert_eq!(open().unverified(disk), None);
+    }
+
+    /// Gives the file a path that can be read, but not replaced, while the result is open.
+    fn block_saves(file: &mut NodeFile) -> File {
+        let open = File::open(&file.path).unwrap();
+        file.path = format!("/proc/self/fd/{}", open.as_raw_fd()).into();
+        open
+    }
+
+    #[test]
+    fn a_full_data_directory_does_not_keep_a_disk_unverified() {
+        let dir = tempfile::tempdir().unwrap();
+        let (disk, mut file) = (DiskId([1; 16]), NodeFile::open(dir.path()).unwrap());
+        file.save().unwrap();
+        let _open = block_saves(&mut file);
+        file.begin_unverified(disk, 7).unwrap_err();
+        assert_eq!(file.unverified(disk), Some(7));
+        file.end_unverified(disk).unwrap();
+        assert_eq!(file.unverified(disk), None);
+    }
+
+    #[test]
+    fn a_closed_disk_must_reach_the_highest_known_generation() {
+        let dir = tempfile::tempdir().unwrap();
+        let (disk, mut file) = (DiskId([1; 16]), NodeFile::open(dir.path()).unwrap());
+        assert_eq!(file.verify_closed(disk, 5, 9), 9, "the cluster's");
+        file.opened(disk, 11);
+        assert_eq!(file.verify_closed(disk, 5, 9), 11, "the node's own");
+        file.begin_unverified(disk, 8).unwrap();
+        assert_eq!(
+            file.verify_closed(disk, 12, 9),
+            13,
+            "outdated before it caught up"
+        );
     }
 }
