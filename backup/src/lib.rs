@@ -3,7 +3,8 @@
 //! - [`repository`], [`gc`], [`verify`] and [`retention`] need no cluster.
 //! - [`create`] and [`restore`] move data between a repository and a [`Cluster`].
 //! - [`image`] moves data between raw images and a [`Cluster`].
-//! - [`worker`] runs scheduled backups for the metadata leader.
+//! - [`worker`] runs scheduled and requested backups for the metadata leader.
+//! - [`mirror`] replicates volumes between two clusters.
 //!
 //! Invariants:
 //! - A backup exists exactly when its manifest does, and the manifest is written last (B1).
@@ -21,6 +22,7 @@ mod failure;
 pub mod gc;
 pub mod image;
 mod location;
+pub mod mirror;
 pub mod nbd;
 pub mod repository;
 pub mod restore;

@@ -13,13 +13,13 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use ashlar_platform::random::request_id;
 use ashlar_proto::ids::{ClientId, SnapshotId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
-use nbd_client::block_io::BlockIo;
+use nbd_client::block_io::{BlockHost, BlockIo};
 use nbd_client::client::{Ended, Endpoint, OpenSpec};
 
 use crate::cluster::{Cluster, wait_open};
 use crate::failure::{Failure, FailureKind as Kind, Result};
 use crate::repository::reader;
-use crate::{Manifest, Progress, Repository};
+use crate::{Manifest, Progress, Repository, Silent};
 
 const UNFINISHED: &str =
     "the volume is unusable until the same command completes; `ashlar volume delete` removes it";
@@ -30,7 +30,8 @@ const SELECT_BY_ID: &str = "run `ashlar backup list`, and select a backup by its
 const LABEL: &str = "ashlar.io/restored-from";
 
 /// Labels that tie the original volume to its claim, and are not restored.
-const CLAIM_LABELS: [&str; 3] = [
+const CLAIM_LABELS: [&str; 4] = [
+    ashlar_proto::backup_request::SOURCE_LABEL,
     "csi.ashlar.io/name",
     "csi.storage.k8s.io/pv/name",
     "csi.storage.k8s.io/pvc/name",
@@ -112,25 +113,7 @@ pub(crate) async fn fill(
     // First, so that a machine without io_uring leaves no volume behind.
     let host = cluster.block_host(client)?;
     let volume = create.await?;
-    let id = VolumeId::from_slice(&volume.volume_id)
-        .ok_or_else(|| Failure::new(Kind::Other, "the cluster sent a volume without an id"))?;
-    let spec = OpenSpec {
-        // An earlier attempt that is still attached is dead, or writes the same data.
-        force: true,
-        revert: true,
-        first_open: !volume.opened_once,
-        ..OpenSpec::new(id, volume.name.clone(), Endpoint::Given)
-    };
-    let target = host.open(spec).await;
-    let writing = async {
-        wait_open(&target, &volume.name).await?;
-        tokio::select! {
-            result = write(&target) => result,
-            () = cancel => Err(Failure::new(Kind::Other, "the transfer was interrupted")),
-        }
-    };
-    let written = writing.await;
-    match (written, target.close().await) {
+    match write_volume(host, &volume, write, cancel).await {
         (Ok(()), Ended::Closed { epoch }) => {
             let finished = finish(&volume, client, epoch, cluster).await;
             finished.map_err(|error| error.hint(unfinished))
@@ -150,6 +133,64 @@ pub(crate) async fn fill(
                 .map_or("cannot close the volume", |e| &e.message);
             Err(Failure::new(Kind::Other, format!("{cause}: {ended}")).hint(unfinished))
         }
+    }
+}
+
+/// Opens, writes and closes a volume in the restoring state.
+async fn write_volume(
+    host: BlockHost,
+    volume: &pb::Volume,
+    write: impl AsyncFnOnce(&BlockIo) -> Result<()>,
+    cancel: impl Future<Output = ()>,
+) -> (Result<()>, Ended) {
+    let id = VolumeId::from_slice(&volume.volume_id).unwrap_or_default();
+    let spec = OpenSpec {
+        // An earlier attempt that is still attached is dead, or writes the same data.
+        force: true,
+        revert: true,
+        first_open: !volume.opened_once,
+        ..OpenSpec::new(id, volume.name.clone(), Endpoint::Given)
+    };
+    let target = host.open(spec).await;
+    let writing = async {
+        wait_open(&target, &volume.name).await?;
+        tokio::select! {
+            result = write(&target) => result,
+            () = cancel => Err(Failure::new(Kind::Other, "the transfer was interrupted")),
+        }
+    };
+    let written = writing.await;
+    (written, target.close().await)
+}
+
+/// Restores a backup to a volume that the caller created in the restoring state, unless that is
+/// complete. The volume stays after a failure.
+pub(crate) async fn restore_into(
+    cluster: &Cluster,
+    repository: &Repository,
+    manifest: &Manifest,
+    volume: &pb::Volume,
+) -> Result<()> {
+    if !is_restoring(volume) {
+        return Ok(());
+    }
+    let client = ClientId::generate();
+    let write =
+        async |target: &BlockIo| Ok(reader::restore(repository, manifest, target, &Silent).await?);
+    let (written, ended) = write_volume(
+        cluster.block_host(client)?,
+        volume,
+        write,
+        std::future::pending(),
+    )
+    .await;
+    written?;
+    match ended {
+        Ended::Closed { epoch } => finish(volume, client, epoch, cluster).await.map(drop),
+        ended => Err(Failure::new(
+            Kind::Other,
+            format!("cannot close the volume: {ended}"),
+        )),
     }
 }
 

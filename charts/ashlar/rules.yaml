@@ -274,6 +274,29 @@ groups:
             The last run of schedule {{ "{{" }} $labels.schedule {{ "}}" }} failed or was skipped
           description: >-
             `ashlar schedule show` gives the cause. The alert clears when the next run starts.
+      - alert: AshlarMirrorSplitBrain
+        expr: >-
+          max by (mirror) (ashlar_metadata_mirror_split_brain{namespace="{{ .Release.Namespace }}"}) > 0
+        for: 0m
+        labels: { severity: critical }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarMirrorSplitBrain.md"
+          summary: >-
+            Mirror {{ "{{" }} $labels.mirror {{ "}}" }} has diverged between the clusters
+          description: >-
+            Nothing is replicated until one side is demoted and resynced.
+      - alert: AshlarMirrorLag
+        expr: >-
+          max by (mirror) (ashlar_metadata_mirror_lag_seconds{namespace="{{ .Release.Namespace }}"})
+          > 2 * max by (mirror) (ashlar_metadata_mirror_interval_seconds{namespace="{{ .Release.Namespace }}"}) + 300
+        for: 0m
+        labels: { severity: warning }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarMirrorLag.md"
+          summary: >-
+            The standby of mirror {{ "{{" }} $labels.mirror {{ "}}" }} is far behind
+          description: >-
+            A failover would lose more writes than the interval suggests. `ashlar mirror status` gives the cause.
       - alert: AshlarShareUnserved
         expr: >-
           max(ashlar_csi_shares{namespace="{{ .Release.Namespace }}",state="unserved"}) > 0

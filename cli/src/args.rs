@@ -79,6 +79,9 @@ pub enum Command {
     /// Schedule recurring snapshots or backups, with retention
     #[command(subcommand)]
     Schedule(commands::schedule::ScheduleCommand),
+    /// Mirror volumes to a second cluster, and fail over to it
+    #[command(subcommand)]
+    Mirror(commands::mirror::MirrorCommand),
     /// List, rebuild, move and force-promote replicas
     #[command(subcommand)]
     Replica(commands::replica::ReplicaCommand),

@@ -7,8 +7,8 @@ use ashlar_platform::identity::Tls;
 use crate::args::{self, Cli, ClusterCommand, Command};
 use crate::client::{self, Metadata};
 use crate::commands::{
-    Context, Running, backup, certs, cluster, dashboard, dev, disk, doctor, metadata, node, pool,
-    replica, schedule, scrub, snapshot, support_bundle, top, trash, version, volume,
+    Context, Running, backup, certs, cluster, dashboard, dev, disk, doctor, metadata, mirror, node,
+    pool, replica, schedule, scrub, snapshot, support_bundle, top, trash, version, volume,
 };
 use crate::error::{CliError, Result};
 use crate::output::{self, Output};
@@ -71,6 +71,7 @@ pub async fn run(cli: Cli) -> Result<()> {
         }
         Command::Scrub(command) => boxed(scrub::run(command, &mut context(&cli)?)).await,
         Command::Schedule(command) => boxed(schedule::run(command, &mut context(&cli)?)).await,
+        Command::Mirror(command) => boxed(mirror::run(command, &mut context(&cli)?)).await,
         Command::Metadata(command) => boxed(metadata::run(command, &mut context(&cli)?)).await,
         Command::Replica(command) => boxed(replica::run(command, &mut context(&cli)?)).await,
     }

@@ -29,18 +29,23 @@ use ashlar_platform::{manual, terminal};
 fn main() -> ExitCode {
     manual::write_if_requested("ashlar", args::grammar);
     let cli = args::Cli::from_environment();
-    let _telemetry = match &cli.command {
-        // The worker is a daemon, and logs like the others.
+    // The workers are daemons, and log like the others.
+    let daemon = match &cli.command {
         args::Command::Backup(commands::backup::BackupCommand::Worker(worker)) => {
-            match worker.telemetry.start("backup-worker", &cli.log, None) {
-                Ok(started) => Some(started),
-                Err(e) => {
-                    terminal::report("error", &e.to_string());
-                    return ExitCode::from(error::Kind::Usage.exit_code());
-                }
-            }
+            Some(("backup-worker", &worker.telemetry))
         }
-        _ => {
+        args::Command::Mirror(commands::mirror::MirrorCommand::Worker(worker)) => {
+            Some(("mirror-worker", &worker.telemetry))
+        }
+        _ => None,
+    };
+    let _telemetry = match daemon.map(|(name, telemetry)| telemetry.start(name, &cli.log, None)) {
+        Some(Ok(started)) => Some(started),
+        Some(Err(e)) => {
+            terminal::report("error", &e.to_string());
+            return ExitCode::from(error::Kind::Usage.exit_code());
+        }
+        None => {
             start_log(&cli.log);
             None
         }

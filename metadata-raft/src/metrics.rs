@@ -144,6 +144,27 @@ pub const SCHEDULE_FAILING: Metric = Metric::gauge(
     &["schedule"],
     "1 if the schedule's last run failed or its latest due run was skipped, otherwise 0",
 );
+/// The age of standbys.
+pub const MIRROR_LAG: Metric = Metric::gauge(
+    "ashlar_metadata_mirror_lag_seconds",
+    Unit::Seconds,
+    &["mirror"],
+    "Age of the newest point that both clusters have; the mirror's age before the first transfer",
+);
+/// The intervals of mirrors.
+pub const MIRROR_INTERVAL: Metric = Metric::gauge(
+    "ashlar_metadata_mirror_interval_seconds",
+    Unit::Seconds,
+    &["mirror"],
+    "Configured time between the mirror's points",
+);
+/// Split brains.
+pub const MIRROR_SPLIT: Metric = Metric::gauge(
+    "ashlar_metadata_mirror_split_brain",
+    Unit::Count,
+    &["mirror"],
+    "1 if the clusters have diverged and no resync is running here, otherwise 0",
+);
 /// Nodes.
 pub const NODES: Metric = Metric::gauge(
     "ashlar_metadata_nodes",
@@ -244,6 +265,9 @@ pub const ALL: &[Metric] = &[
     SCRUB_AGE,
     SCRUB_UNMENDED,
     SCHEDULE_FAILING,
+    MIRROR_LAG,
+    MIRROR_INTERVAL,
+    MIRROR_SPLIT,
     NODES,
     DISKS,
     POOL_CAPACITY,

@@ -19,6 +19,8 @@ use crate::client::{
     Ended, Host, HostConfig, HostError, HostThreads, HostedVolume, OpenSpec, Phase,
 };
 use crate::engine::{ClientOp, ClientReply, ReadSegment};
+use crate::extents::BlockLists;
+use crate::revert::{Revert, RevertError, Reverted};
 
 /// A reactor thread that has not opened its volume yet.
 pub struct BlockHost {
@@ -115,6 +117,35 @@ impl BlockIo {
             fua: false,
         };
         self.request(write).await.map(drop)
+    }
+
+    /// Zeroes a range, and frees its whole blocks. It is durable after the next [`Self::flush`].
+    ///
+    /// # Errors
+    /// As [`Self::write`].
+    pub async fn write_zeroes(&self, offset: u64, length: u64) -> io::Result<()> {
+        let zeroes = ClientOp::WriteZeroes {
+            offset,
+            length,
+            fua: false,
+        };
+        self.request(zeroes).await.map(drop)
+    }
+
+    /// Copies back what differs from the snapshot of `revert`, which is open as `source` (S11). The
+    /// caller keeps other writers out, and flushes.
+    ///
+    /// # Errors
+    /// If the differences cannot be listed or copied.
+    pub async fn copy_back(
+        &self,
+        revert: &Revert,
+        source: &Self,
+        lists: &BlockLists,
+    ) -> Result<Reverted, RevertError> {
+        revert
+            .copy_extents(&source.volume, &self.volume, lists, |_| {})
+            .await
     }
 
     /// Makes all completed writes durable.

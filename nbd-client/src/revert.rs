@@ -230,7 +230,7 @@ impl Revert {
         Ok(done)
     }
 
-    async fn copy_extents(
+    pub(crate) async fn copy_extents(
         &self,
         source: &HostedVolume,
         volume: &HostedVolume,

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - An RPC that is not in the table is denied. A test compares the table with the services.
 //! - Services restrict a permitted call further: a storage daemon or volume client acts only for
-//!   the node in its certificate, and a backup worker only on backup snapshots.
+//!   the node in its certificate, and a worker only on the snapshots and volumes of its jobs.
 
 use std::fmt;
 use std::str::FromStr;
@@ -23,8 +23,10 @@ pub enum Role {
     /// People, and what they run.
     Admin,
     /// A backup worker. It can create, read and delete only snapshots that have the
-    /// [`BACKUP_SNAPSHOT_LABEL`].
+    /// [`BACKUP_SNAPSHOT_LABEL`], and write only volumes that await a requested restore.
     Backup,
+    /// A mirror worker. It can read the points of mirrors, and create and write standby volumes.
+    Mirror,
 }
 
 /// Label of a snapshot taken for a backup. Its value is the repository id.
@@ -32,18 +34,19 @@ pub const BACKUP_SNAPSHOT_LABEL: &str = "ashlar.io/backup-repository";
 
 /// A word that names no role.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("unknown role {0:?}; use metadata, node, client, controller, admin or backup")]
+#[error("unknown role {0:?}; use metadata, node, client, controller, admin, backup or mirror")]
 pub struct UnknownRole(pub String);
 
 impl Role {
     /// All of them.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Metadata,
         Self::Node,
         Self::Client,
         Self::Controller,
         Self::Admin,
         Self::Backup,
+        Self::Mirror,
     ];
 
     /// As in certificates and logs.
@@ -55,6 +58,7 @@ impl Role {
             Self::Controller => "controller",
             Self::Admin => "admin",
             Self::Backup => "backup",
+            Self::Mirror => "mirror",
         }
     }
 }
@@ -86,6 +90,15 @@ pub struct Procedure {
 }
 
 const EVERYBODY: &[Role] = &Role::ALL;
+/// May see the cluster's layout and all snapshots.
+const OBSERVERS: &[Role] = &[
+    Role::Metadata,
+    Role::Node,
+    Role::Client,
+    Role::Controller,
+    Role::Admin,
+    Role::Backup,
+];
 const MEMBERS: &[Role] = &[Role::Metadata];
 const NODES: &[Role] = &[Role::Node, Role::Metadata];
 /// Includes members, whose certificate the CLI uses in metadata pods.
@@ -93,6 +106,15 @@ const ADMINS: &[Role] = &[Role::Admin, Role::Metadata];
 const CONTROLLERS: &[Role] = &[Role::Controller, Role::Admin, Role::Metadata];
 /// Whoever holds or reads volumes. Storage daemons hold those that nobody writes to; administrators restore and revert.
 const HOLDERS: &[Role] = &[Role::Client, Role::Node, Role::Admin, Role::Metadata];
+/// Includes the workers, which write restore targets and standby volumes.
+const WRITERS: &[Role] = &[
+    Role::Client,
+    Role::Node,
+    Role::Backup,
+    Role::Mirror,
+    Role::Admin,
+    Role::Metadata,
+];
 /// A storage daemon's readiness is whether its replicas are in sync.
 const LISTERS: &[Role] = &[Role::Controller, Role::Node, Role::Admin, Role::Metadata];
 const USERS: &[Role] = &[Role::Client, Role::Admin, Role::Metadata];
@@ -101,12 +123,23 @@ const READERS: &[Role] = &[
     Role::Client,
     Role::Controller,
     Role::Backup,
+    Role::Mirror,
     Role::Admin,
     Role::Metadata,
 ];
 const SNAPSHOTTERS: &[Role] = &[Role::Controller, Role::Backup, Role::Admin, Role::Metadata];
 /// A member's local worker uses the member's certificate.
 const BACKUP_WORKERS: &[Role] = &[Role::Backup, Role::Admin, Role::Metadata];
+const MIRROR_WORKERS: &[Role] = &[Role::Mirror, Role::Admin, Role::Metadata];
+const MIRROR_USERS: &[Role] = &[Role::Controller, Role::Mirror, Role::Admin, Role::Metadata];
+const BLOCK_LISTERS: &[Role] = &[
+    Role::Controller,
+    Role::Backup,
+    Role::Mirror,
+    Role::Admin,
+    Role::Metadata,
+];
+const MIRROR_PEERS: &[Role] = &[Role::Mirror];
 
 const fn reads(name: &'static str, roles: &'static [Role]) -> Procedure {
     Procedure {
@@ -133,8 +166,8 @@ pub const PROCEDURES: &[Procedure] = &[
     changes("ashlar.metadata.v1.Metadata/RemoveNode", ADMINS),
     changes("ashlar.metadata.v1.Metadata/RegisterDisk", NODES),
     reads("ashlar.metadata.v1.Metadata/Heartbeat", NODES),
-    reads("ashlar.metadata.v1.Metadata/ListNodes", EVERYBODY),
-    reads("ashlar.metadata.v1.Metadata/ListDisks", EVERYBODY),
+    reads("ashlar.metadata.v1.Metadata/ListNodes", OBSERVERS),
+    reads("ashlar.metadata.v1.Metadata/ListDisks", OBSERVERS),
     changes("ashlar.metadata.v1.Metadata/RemoveDisk", ADMINS),
     changes("ashlar.metadata.v1.Metadata/SetService", ADMINS),
     reads("ashlar.metadata.v1.Metadata/GetRepairs", ADMINS),
@@ -145,15 +178,15 @@ pub const PROCEDURES: &[Procedure] = &[
     changes("ashlar.metadata.v1.Metadata/CreateVolume", CONTROLLERS),
     reads("ashlar.metadata.v1.Metadata/GetVolume", EVERYBODY),
     reads("ashlar.metadata.v1.Metadata/ListVolumes", LISTERS),
-    changes("ashlar.metadata.v1.Metadata/ResizeVolume", CONTROLLERS),
+    changes("ashlar.metadata.v1.Metadata/ResizeVolume", MIRROR_USERS),
     changes("ashlar.metadata.v1.Metadata/ModifyVolume", CONTROLLERS),
     changes("ashlar.metadata.v1.Metadata/MigrateVolume", ADMINS),
     changes("ashlar.metadata.v1.Metadata/DeleteVolume", CONTROLLERS),
-    changes("ashlar.metadata.v1.Metadata/OpenVolume", HOLDERS),
-    changes("ashlar.metadata.v1.Metadata/CloseVolume", HOLDERS),
+    changes("ashlar.metadata.v1.Metadata/OpenVolume", WRITERS),
+    changes("ashlar.metadata.v1.Metadata/CloseVolume", WRITERS),
     reads("ashlar.metadata.v1.Metadata/KeepShared", HOLDERS),
     changes("ashlar.metadata.v1.Metadata/HandOver", CONTROLLERS),
-    changes("ashlar.metadata.v1.Metadata/ChangeReplicas", HOLDERS),
+    changes("ashlar.metadata.v1.Metadata/ChangeReplicas", WRITERS),
     changes("ashlar.metadata.v1.Metadata/PublishVolume", CONTROLLERS),
     changes("ashlar.metadata.v1.Metadata/UnpublishVolume", CONTROLLERS),
     changes("ashlar.metadata.v1.Metadata/SetVolumeFormat", USERS),
@@ -162,9 +195,9 @@ pub const PROCEDURES: &[Procedure] = &[
     changes("ashlar.metadata.v1.Metadata/PromoteReplica", ADMINS),
     changes("ashlar.metadata.v1.Metadata/FlattenVolume", ADMINS),
     changes("ashlar.metadata.v1.Metadata/BeginRevert", ADMINS),
-    changes("ashlar.metadata.v1.Metadata/EndRevert", ADMINS),
+    changes("ashlar.metadata.v1.Metadata/EndRevert", BACKUP_WORKERS),
     changes("ashlar.metadata.v1.Metadata/CreateSnapshots", SNAPSHOTTERS),
-    reads("ashlar.metadata.v1.Metadata/GetSnapshot", EVERYBODY),
+    reads("ashlar.metadata.v1.Metadata/GetSnapshot", OBSERVERS),
     reads("ashlar.metadata.v1.Metadata/ListSnapshots", SNAPSHOTTERS),
     reads("ashlar.metadata.v1.Metadata/ViewSnapshot", READERS),
     changes("ashlar.metadata.v1.Metadata/DeleteSnapshots", SNAPSHOTTERS),
@@ -172,23 +205,23 @@ pub const PROCEDURES: &[Procedure] = &[
     reads("ashlar.metadata.v1.Metadata/ListSchedules", ADMINS),
     changes("ashlar.metadata.v1.Metadata/PauseSchedule", ADMINS),
     changes("ashlar.metadata.v1.Metadata/DeleteSchedule", ADMINS),
-    reads("ashlar.metadata.v1.Metadata/RenewTicket", HOLDERS),
+    reads("ashlar.metadata.v1.Metadata/RenewTicket", WRITERS),
     reads("ashlar.metadata.v1.Metadata/GetTicketPolicy", ADMINS),
     changes("ashlar.metadata.v1.Metadata/SetTicketPolicy", ADMINS),
     changes("ashlar.metadata.v1.Metadata/RotateTicketKey", ADMINS),
     reads("ashlar.metadata.v1.Metadata/ReadState", ADMINS),
     changes("ashlar.metadata.v1.Metadata/RestoreState", ADMINS),
-    reads("ashlar.metadata.v1.Metadata/ReportHeld", HOLDERS),
+    reads("ashlar.metadata.v1.Metadata/ReportHeld", WRITERS),
     // Routine bookkeeping of every attached volume, so it stays out of the audit log.
-    reads("ashlar.metadata.v1.Metadata/RaiseFloor", HOLDERS),
+    reads("ashlar.metadata.v1.Metadata/RaiseFloor", WRITERS),
     changes("ashlar.metadata.v1.Metadata/StartScrubs", ADMINS),
     changes("ashlar.metadata.v1.Metadata/StopScrubs", ADMINS),
     reads("ashlar.metadata.v1.Metadata/ListScrubs", ADMINS),
-    reads("ashlar.metadata.v1.Metadata/ReportScrub", HOLDERS),
-    reads("ashlar.metadata.v1.Metadata/SaveScrub", HOLDERS),
-    reads("ashlar.metadata.v1.Metadata/ReportActivity", HOLDERS),
+    reads("ashlar.metadata.v1.Metadata/ReportScrub", WRITERS),
+    reads("ashlar.metadata.v1.Metadata/SaveScrub", WRITERS),
+    reads("ashlar.metadata.v1.Metadata/ReportActivity", WRITERS),
     reads("ashlar.metadata.v1.Metadata/GetView", ADMINS),
-    reads("ashlar.metadata.v1.Metadata/WatchVolumes", HOLDERS),
+    reads("ashlar.metadata.v1.Metadata/WatchVolumes", WRITERS),
     // New ones come last: kept inputs of fuzzing name procedures by their place.
     changes("ashlar.metadata.v1.Metadata/DetachVolume", ADMINS),
     changes("ashlar.metadata.v1.Metadata/SetVolumeLabels", ADMINS),
@@ -199,6 +232,17 @@ pub const PROCEDURES: &[Procedure] = &[
     reads("ashlar.metadata.v1.Metadata/ListTrash", ADMINS),
     changes("ashlar.metadata.v1.Metadata/RestoreVolume", ADMINS),
     changes("ashlar.metadata.v1.Metadata/PurgeVolume", CONTROLLERS),
+    changes("ashlar.metadata.v1.Metadata/RequestBackup", CONTROLLERS),
+    changes("ashlar.metadata.v1.Metadata/EnableMirror", CONTROLLERS),
+    changes("ashlar.metadata.v1.Metadata/DisableMirror", CONTROLLERS),
+    changes("ashlar.metadata.v1.Metadata/PromoteMirror", CONTROLLERS),
+    changes("ashlar.metadata.v1.Metadata/DemoteMirror", CONTROLLERS),
+    changes("ashlar.metadata.v1.Metadata/ResyncMirror", CONTROLLERS),
+    reads("ashlar.metadata.v1.Metadata/ListMirrors", MIRROR_USERS),
+    changes("ashlar.metadata.v1.Metadata/AdoptMirror", MIRROR_WORKERS),
+    // Routine in every interval, so it stays out of the audit log.
+    reads("ashlar.metadata.v1.Metadata/AdvanceMirror", MIRROR_WORKERS),
+    reads("ashlar.metadata.v1.Metadata/ReportMirrors", MIRROR_WORKERS),
     reads("ashlar.raft.v1.Raft/AppendEntries", MEMBERS),
     reads("ashlar.raft.v1.Raft/Vote", MEMBERS),
     reads("ashlar.raft.v1.Raft/TransferLeader", MEMBERS),
@@ -210,13 +254,16 @@ pub const PROCEDURES: &[Procedure] = &[
     changes("ashlar.daemon.v1.StorageDaemon/SetDiskLabels", ADMINS),
     reads("ashlar.daemon.v1.StorageDaemon/ListReplicas", ADMINS),
     changes("ashlar.daemon.v1.StorageDaemon/DropReplica", ADMINS),
-    reads("ashlar.daemon.v1.StorageDaemon/ListBlocks", SNAPSHOTTERS),
+    reads("ashlar.daemon.v1.StorageDaemon/ListBlocks", BLOCK_LISTERS),
     reads("ashlar.daemon.v1.StorageDaemon/CountSpace", ADMINS),
     changes("ashlar.daemon.v1.StorageDaemon/FenceReplicas", ADMINS),
     reads("ashlar.share.v1.Share/GetStatus", CONTROLLERS),
     changes("ashlar.share.v1.Share/Freeze", CONTROLLERS),
     changes("ashlar.share.v1.Share/Thaw", CONTROLLERS),
     changes("ashlar.share.v1.Share/Grow", CONTROLLERS),
+    reads("ashlar.mirror.v1.MirrorLink/List", MIRROR_PEERS),
+    reads("ashlar.mirror.v1.MirrorLink/Describe", MIRROR_PEERS),
+    reads("ashlar.mirror.v1.MirrorLink/Read", MIRROR_PEERS),
     reads("grpc.health.v1.Health/Check", EVERYBODY),
     reads("grpc.health.v1.Health/Watch", EVERYBODY),
 ];
@@ -309,13 +356,24 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_worker_changes_only_snapshots() {
-        let permitted = PROCEDURES
-            .iter()
-            .filter(|p| p.roles.contains(&Role::Backup));
-        for procedure in permitted.filter(|p| p.changes) {
-            assert!(procedure.name.ends_with("Snapshots"), "{procedure:?}");
-        }
+    fn workers_change_only_what_their_jobs_need() {
+        let changed_by = |role| {
+            let permitted = PROCEDURES
+                .iter()
+                .filter(|p| p.changes && p.roles.contains(&role));
+            let methods: Vec<_> = permitted
+                .filter_map(|p| p.name.rsplit('/').next())
+                .collect();
+            methods.join(" ")
+        };
+        assert_eq!(
+            changed_by(Role::Backup),
+            "OpenVolume CloseVolume ChangeReplicas EndRevert CreateSnapshots DeleteSnapshots"
+        );
+        assert_eq!(
+            changed_by(Role::Mirror),
+            "ResizeVolume OpenVolume CloseVolume ChangeReplicas AdoptMirror"
+        );
     }
 
     #[test]

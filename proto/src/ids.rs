@@ -89,6 +89,10 @@ uuid_newtype!(/// A snapshot of a volume.
     SnapshotId);
 uuid_newtype!(/// Snapshots of several volumes of one point in time.
     SnapshotGroupId);
+uuid_newtype!(/// A mirror. Both of its clusters use the same id.
+    MirrorId);
+uuid_newtype!(/// A point in time of a mirror. Both of its clusters use the same id.
+    PointId);
 uuid_newtype!(/// A client (nbd-client). `serve` draws a new one at every start; the node service keeps its own, so that it may
     /// open again what it holds.
     ClientId);

@@ -5,6 +5,8 @@
 
 pub mod access;
 pub mod address;
+pub mod backup_request;
+pub mod class_schedule;
 pub mod descriptor;
 pub mod disk_secret;
 pub mod floor;
@@ -12,6 +14,7 @@ pub mod identity_conflict;
 pub mod ids;
 pub mod layers;
 pub mod limits;
+pub mod mirror;
 pub mod placement;
 pub mod replica_list;
 pub mod scrub;

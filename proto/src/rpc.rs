@@ -10,11 +10,23 @@
 /// `ashlar.metadata.v1`: cluster, nodes, disks, pools, volumes, attachments, watch.
 pub mod metadata {
     tonic::include_proto!("ashlar.metadata.v1");
+
+    // Generated code of other packages imports these messages by their package path.
+    pub(super) use super::metadata as v1;
 }
 
 /// `ashlar.daemon.v1`: administration of a storage daemon.
 pub mod daemon {
     tonic::include_proto!("ashlar.daemon.v1");
+}
+
+/// `ashlar.mirror.v1`: the link between the mirror workers of two clusters.
+pub mod mirror {
+    pub use self::v1::*;
+
+    mod v1 {
+        tonic::include_proto!("ashlar.mirror.v1");
+    }
 }
 
 /// `ashlar.node.v1`: attaching volumes on a node (`nbd-client`'s local service).

@@ -1,4 +1,4 @@
-//! The backup worker, which executes scheduled runs for the metadata leader (rules J1 to J8).
+//! The backup worker, which executes runs for the metadata leader (rules J1 to J10).
 //!
 //! Invariants:
 //! - Every poll reports every run that the worker holds, with its result once it has one. A run is
@@ -6,6 +6,7 @@
 //! - Runs execute on their own threads, so nothing that they do can delay a poll (J5).
 //! - Runs continue while the metadata cluster is unreachable (J4, J7).
 
+mod request;
 mod task;
 
 use std::path::PathBuf;
@@ -13,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use ashlar_platform::grpc::{self, FailoverClient, RetryLimit, RetryPolicy};
 use ashlar_proto::access::Role;
+use ashlar_proto::backup_request::DEFAULT_REPOSITORY;
 use ashlar_proto::rpc::metadata as pb;
 use tonic::{Code, Status};
 
@@ -54,6 +56,8 @@ pub struct Config {
     pub fallback: bool,
     /// Key file for schedules that name none.
     pub default_key_file: Option<PathBuf>,
+    /// The repository of requests and class schedules.
+    pub default_repository: Option<Location>,
 }
 
 /// The host name with a random suffix.
@@ -142,19 +146,35 @@ impl Worker {
         }
     }
 
+    fn location(&self, job: &pb::BackupJob) -> Result<Location> {
+        if job.request.is_some() || job.repository_url == DEFAULT_REPOSITORY {
+            return self.config.default_repository.clone().ok_or_else(|| {
+                Failure::new(
+                    FailureKind::Usage,
+                    "the backup worker has no default repository",
+                )
+                .hint("set the chart's backups.repository, or the worker's --repository")
+            });
+        }
+        let key_file = (!job.key_file.is_empty()).then(|| PathBuf::from(&job.key_file));
+        Ok(Location {
+            url: job.repository_url.clone(),
+            key_file: key_file.or_else(|| self.config.default_key_file.clone()),
+        })
+    }
+
     fn apply(&mut self, response: pb::PollBackupRunsResponse) {
         self.runs.retain(|(id, _)| !response.released.contains(id));
         for job in response.assigned {
             let id = job.id.clone().unwrap_or_default();
             let cluster = Cluster::new(self.client.clone(), RUN_POLICY);
-            let key_file = (!job.key_file.is_empty()).then(|| PathBuf::from(&job.key_file));
-            let location = Location {
-                url: job.repository_url.clone(),
-                key_file: key_file.or_else(|| self.config.default_key_file.clone()),
-            };
-            let limit = VOLUME_TIMEOUT * job.volume_ids.len() as u32;
-            let task = Task::spawn(job.schedule.clone(), limit, move || {
-                execute(cluster, location, job)
+            let location = self.location(&job);
+            let limit = VOLUME_TIMEOUT * job.volume_ids.len().max(1) as u32;
+            let task = Task::spawn(job.schedule.clone(), limit, move || async move {
+                match job.request.clone() {
+                    Some(request) => request::execute(&cluster, &location?, request).await,
+                    None => execute(cluster, location?, job).await.map(|()| Vec::new()),
+                }
             });
             self.runs.push((id, task));
         }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use ashlar_proto::rpc::metadata::{BackupRunOutcome as Outcome, BackupRunResult};
+use ashlar_proto::rpc::metadata::{BackupInfo, BackupRunOutcome as Outcome, BackupRunResult};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
@@ -20,10 +20,13 @@ use crate::failure::{Failure, FailureKind, Result};
 /// Time limit without progress. A backup may wait an hour for garbage collection.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 
+/// The backups that a request returns.
+type Found = Vec<BackupInfo>;
+
 pub(super) struct Task {
     schedule: String,
     /// Closing it cancels the run.
-    completion: oneshot::Receiver<Result<()>>,
+    completion: oneshot::Receiver<Result<Found>>,
     result: Option<BackupRunResult>,
     started: Instant,
     limit: Duration,
@@ -33,7 +36,7 @@ pub(super) struct Task {
 }
 
 impl Task {
-    pub fn spawn<F: Future<Output = Result<()>>>(
+    pub fn spawn<F: Future<Output = Result<Found>>>(
         schedule: String,
         limit: Duration,
         work: impl FnOnce() -> F + Send + 'static,
@@ -68,8 +71,8 @@ impl Task {
     pub fn result(&mut self, now: Instant) -> Option<BackupRunResult> {
         if self.result.is_none() {
             match self.check(now)? {
-                Ok(()) => self.finish(Outcome::Done, String::new()),
-                Err(message) => self.finish(Outcome::Failed, message),
+                Ok(backups) => self.finish(Outcome::Done, String::new()).backups = backups,
+                Err(message) => _ = self.finish(Outcome::Failed, message),
             }
         }
         self.result.clone()
@@ -85,13 +88,13 @@ impl Task {
         }
     }
 
-    fn check(&mut self, now: Instant) -> Option<std::result::Result<(), String>> {
+    fn check(&mut self, now: Instant) -> Option<std::result::Result<Found, String>> {
         if self.progress.swap(0, Ordering::Relaxed) > 0 {
             self.progressed = now;
         }
         let hours = |time: Duration| time.as_secs() / 3600;
         let message = match self.completion.try_recv() {
-            Ok(Ok(())) => return Some(Ok(())),
+            Ok(Ok(found)) => return Some(Ok(found)),
             Ok(Err(failure)) => match failure.hint {
                 Some(hint) => format!("{failure} (hint: {hint})"),
                 None => failure.message,
@@ -109,16 +112,17 @@ impl Task {
         Some(Err(message))
     }
 
-    fn finish(&mut self, outcome: Outcome, message: String) {
+    fn finish(&mut self, outcome: Outcome, message: String) -> &mut BackupRunResult {
         match outcome {
             Outcome::Done => tracing::info!(schedule = self.schedule, "backup run succeeded"),
             _ => tracing::warn!(schedule = self.schedule, "backup run failed: {message}"),
         }
         self.completion.close();
-        self.result = Some(BackupRunResult {
+        self.result.insert(BackupRunResult {
             outcome: outcome.into(),
             message,
-        });
+            backups: Vec::new(),
+        })
     }
 }
 
@@ -131,8 +135,8 @@ impl Drop for Task {
 }
 
 fn run_until_cancelled(
-    work: impl Future<Output = Result<()>>,
-    mut sender: oneshot::Sender<Result<()>>,
+    work: impl Future<Output = Result<Found>>,
+    mut sender: oneshot::Sender<Result<Found>>,
 ) {
     match tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -236,7 +240,7 @@ mod tests {
         for _ in 0..2 {
             let mut task = Task::spawn("nightly".into(), LIMIT, || async {
                 assert_ne!(umask(Mode::XOTH), Mode::XOTH);
-                Ok(())
+                Ok(Vec::new())
             });
             assert_eq!(wait(&mut task).outcome(), Outcome::Done);
         }

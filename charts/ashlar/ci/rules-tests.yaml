@@ -21,6 +21,9 @@ tests:
       - { series: 'ashlar_metadata_attachments_silent{namespace="ashlar-system",pod="m1"}', values: 0x59 1x89 }
       - { series: 'ashlar_metadata_scrub_unmended_blocks{namespace="ashlar-system",pod="m1"}', values: 0x59 1x89 }
       - { series: 'ashlar_metadata_schedule_failing{namespace="ashlar-system",pod="m1",schedule="nightly"}', values: 0x59 1x89 }
+      - { series: 'ashlar_metadata_mirror_split_brain{namespace="ashlar-system",pod="m1",mirror="db"}', values: 0x59 1x89 }
+      - { series: 'ashlar_metadata_mirror_lag_seconds{namespace="ashlar-system",pod="m1",mirror="db"}', values: 420x59 421x89 }
+      - { series: 'ashlar_metadata_mirror_interval_seconds{namespace="ashlar-system",pod="m1",mirror="db"}', values: 60x149 }
       - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarVolumeUnavailable"}', values: 0x59 1x89 }
       - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarReplicaRolledBack"}', values: 0x59 1x89 }
       - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarVolumeNoReplicaSlots"}', values: 0x59 1x89 }
@@ -82,6 +85,8 @@ tests:
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarBadBlocks",severity="warning",instance_node="n1",path="/dev/sda",disk="a"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarUnmendedBlocks",severity="critical"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarScheduleFailed",severity="warning",schedule="nightly"}' }
+          - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarMirrorSplitBrain",severity="critical",mirror="db"}' }
+          - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarMirrorLag",severity="warning",mirror="db"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarShareUnserved",severity="critical"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarCsiErrors",severity="warning",method="CreateVolume"}' }
   # Objectives: of eight requests four are mistakes of who asked, one fails, and three succeed, one of them too late.

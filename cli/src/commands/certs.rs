@@ -35,8 +35,8 @@ pub enum CertsCommand {
     /// Issue a certificate into a directory for use with --tls-dir
     Issue {
         /// Grant this role: metadata (a member), node (a storage daemon), client (a node's
-        /// nbd-client and CSI driver), controller (the CSI controller), backup (a backup worker) or
-        /// admin (a person)
+        /// nbd-client and CSI driver), controller (the CSI controller), backup (a backup worker),
+        /// mirror (a mirror worker) or admin (a person)
         role: Role,
         /// Identify the owner: a member ID, a node name, a user name, or '*' for any name in the
         /// role

@@ -12,6 +12,7 @@ pub mod disk;
 pub mod doctor;
 mod maintenance;
 pub mod metadata;
+pub mod mirror;
 pub mod node;
 pub mod pool;
 pub mod replica;

@@ -2,7 +2,7 @@
 "use strict";
 
 const REFRESH_MS = 5000;
-const VIEWS = ["overview", "volumes", "nodes", "rebuilds", "audit", "snapshots", "schedules"];
+const VIEWS = ["overview", "volumes", "nodes", "rebuilds", "audit", "snapshots", "schedules", "backups", "mirrors"];
 const PAGE_SIZE = 50;
 const $ = (id) => document.getElementById(id);
 
@@ -53,6 +53,7 @@ const TONES = {
   ok: "good", alive: "good", in_sync: "good", in_use: "good", OK: "good", degraded: "warn", rebuilding: "warn", cordoned: "warn",
   draining: "warn", silent: "bad", stale: "warn", waiting: "bad", failed: "bad", critical: "bad", impaired: "bad", warning: "warn",
   ready: "good", done: "good", skipped: "warn", paused: "warn",
+  mirroring: "good", "initial-sync": "warn", "handing-over": "warn", "handed-over": "warn", resyncing: "warn", "split-brain": "bad",
 };
 const stateLabel = (state) => state === "silent" ? "unreachable" : state.replace("_", " ");
 const pill = (state, text) => h("span", { class: "pill " + (TONES[state] || "") }, text || stateLabel(state));
@@ -287,8 +288,24 @@ async function scheduleList() {
     date(s.succeeded_unix_ms), s.paused ? pill("paused") : date(s.next_unix_ms)];
   const columns = [["Schedule", "name"], ["Cron", "mono"], ["Volumes", "name"], ["Keep", "number"], ["Last run", "name"], ["Last success"], ["Next run"]];
   return [table("Scheduled backups", columns, schedules.filter((s) => s.backup_to).map(row), "None. Create one with: ashlar schedule create --backup-to URL"),
-    table("Scheduled snapshots", columns, schedules.filter((s) => !s.backup_to).map(row), "None. Create one with: ashlar schedule create"),
-    h("p", { class: "soft" }, "Backups themselves are listed by: ashlar backup list")];
+    table("Scheduled snapshots", columns, schedules.filter((s) => !s.backup_to).map(row), "None. Create one with: ashlar schedule create")];
+}
+
+async function backupList() {
+  const { backups, problem } = await ask("backups");
+  const rows = (backups || []).map((b) => [b.id, [b.volume, h("div", { class: "soft" }, b.claim || "")], bytes(b.size_bytes), date(b.snapshot_unix_ms), b.schedule || "–"]);
+  return [table("Backups in the default repository, newest first", [["Backup", "mono"], ["Volume", "name"], ["Size", "number"], ["Taken"], ["Made by", "name"]], rows,
+    problem || (backups ? "None." : "Waiting for a backup worker to list the repository.")),
+  h("p", { class: "soft" }, "At most 500, refreshed every minute. Other repositories are listed by: ashlar backup list")];
+}
+
+async function mirrorList() {
+  const { mirrors } = await ask("mirrors");
+  const rows = mirrors.map((m) => [[m.name, h("div", { class: "soft" }, m.volumes.join(", "))], m.role, m.peer_role || "–",
+    [pill(m.state), h("div", { class: "soft" }, m.problem || "")], lasting(m.lag_ms / 1000), lasting(m.interval_seconds),
+    m.last_transfer_bytes === null ? "–" : bytes(m.last_transfer_bytes)]);
+  return [table("Mirrors", [["Mirror", "name"], ["Role"], ["Peer"], ["State", "name"], ["Lag", "number"], ["Interval", "number"], ["Last transfer", "number"]], rows,
+    "None. Create one with: ashlar mirror enable")];
 }
 
 const current = () => VIEWS.includes(location.hash.slice(1)) ? location.hash.slice(1) : "overview";
@@ -299,7 +316,7 @@ async function refresh() {
   const name = current();
   try {
     const now = await ask("overview");
-    const body = await { overview: () => overview(now), volumes: volumeList, nodes: nodeList, rebuilds: rebuildList, audit: auditList, snapshots: snapshotList, schedules: scheduleList }[name]();
+    const body = await { overview: () => overview(now), volumes: volumeList, nodes: nodeList, rebuilds: rebuildList, audit: auditList, snapshots: snapshotList, schedules: scheduleList, backups: backupList, mirrors: mirrorList }[name]();
     if (mine !== round) return;
     health(now);
     show(name, body.filter(Boolean));

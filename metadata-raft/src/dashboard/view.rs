@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_proto::rpc::metadata::ScheduleOutcome;
+use ashlar_proto::rpc::metadata::{self as pb, ScheduleOutcome};
 use serde::{Deserialize, Serialize};
 
 /// How busy something is, over the last seconds.
@@ -486,6 +486,95 @@ pub struct Snapshot {
     pub state: String,
     /// The name of its snapshot group.
     pub group: Option<String>,
+}
+
+/// `v1/mirrors`.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct Mirrors {
+    /// By name.
+    pub mirrors: Vec<Mirror>,
+}
+
+/// This cluster's side of a mirror. `ashlar mirror status` prints the same.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct Mirror {
+    /// Its name.
+    pub name: String,
+    /// The names of its volumes.
+    pub volumes: Vec<String>,
+    /// `primary`, `demoting`, `standby` or `promoting`.
+    pub role: String,
+    /// The peer's role, as last heard.
+    pub peer_role: Option<String>,
+    /// `initial-sync`, `mirroring`, `handing-over`, `handed-over`, `split-brain` or `resyncing`.
+    pub state: String,
+    /// Time between points.
+    pub interval_seconds: u64,
+    /// The limit on the link.
+    pub bytes_per_second: Option<u64>,
+    /// The age of the newest point that both clusters have.
+    pub lag_ms: u64,
+    /// When that point was taken.
+    pub synced_unix_ms: Option<u64>,
+    /// When this cluster's newest point was taken. A standby is promoted to it.
+    pub recovery_point_unix_ms: Option<u64>,
+    /// Received so far by an unfinished transfer.
+    pub transfer_bytes: Option<u64>,
+    /// Sent over the link by the last complete transfer.
+    pub last_transfer_bytes: Option<u64>,
+    /// Its duration.
+    pub last_transfer_ms: Option<u64>,
+    /// Why it makes no progress.
+    pub problem: Option<String>,
+}
+
+impl From<&pb::Mirror> for Mirror {
+    fn from(mirror: &pb::Mirror) -> Self {
+        let settings = mirror.settings.unwrap_or_default();
+        let volumes = mirror.volumes.iter().map(|v| v.name.clone());
+        Self {
+            name: mirror.name.clone(),
+            volumes: volumes.filter(|name| !name.is_empty()).collect(),
+            role: mirror.role().name().to_owned(),
+            peer_role: mirror.peer.as_ref().map(|p| p.role().name().to_owned()),
+            state: mirror.state().name().to_owned(),
+            interval_seconds: settings.interval_seconds,
+            bytes_per_second: Some(settings.bytes_per_second).filter(|rate| *rate > 0),
+            lag_ms: mirror.lag_ms,
+            synced_unix_ms: Some(mirror.synced_unix_ms).filter(|ms| *ms > 0),
+            recovery_point_unix_ms: mirror.points.last().map(|p| p.created_unix_ms),
+            transfer_bytes: mirror.transfer.as_ref().map(|t| t.bytes),
+            last_transfer_bytes: mirror.last_transfer.map(|t| t.bytes),
+            last_transfer_ms: mirror.last_transfer.map(|t| t.duration_ms),
+            problem: Some(mirror.problem.clone()).filter(|text| !text.is_empty()),
+        }
+    }
+}
+
+/// `v1/backups`.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct Backups {
+    /// The newest in the default repository; null until a worker has listed it.
+    pub backups: Option<Vec<Backup>>,
+    /// Why it could not be listed.
+    pub problem: Option<String>,
+}
+
+/// A backup.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct Backup {
+    /// Its id.
+    pub id: String,
+    /// The volume's name at the time.
+    pub volume: String,
+    /// `NAMESPACE/NAME`.
+    pub claim: Option<String>,
+    /// The volume's size.
+    pub size_bytes: u64,
+    /// When its snapshot was taken.
+    pub snapshot_unix_ms: u64,
+    /// The schedule that made it, or `VolumeSnapshot`.
+    pub schedule: Option<String>,
 }
 
 /// `v1/schedules`.

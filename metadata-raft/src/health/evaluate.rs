@@ -53,6 +53,7 @@ pub struct Facts<'a> {
     /// The result of the last round of replica moves.
     pub repairs: &'a pb::Repairs,
     pub certificate_remaining: Option<Duration>,
+    pub now_unix_ms: u64,
 }
 
 /// A rule that holds, and the objects for which it does.
@@ -111,6 +112,19 @@ pub fn judge(facts: &Facts<'_>) -> Vec<Condition> {
         found.add(&rules::SCHEDULE, schedule.is_failing(), || {
             schedule.name.clone()
         });
+    }
+    for mirror in state.mirrors().iter() {
+        let name = || mirror.name.clone();
+        found.add(
+            &rules::MIRROR_SPLIT,
+            mirror.state() == pb::MirrorState::SplitBrain,
+            name,
+        );
+        found.add(
+            &rules::MIRROR_LAG,
+            mirror.is_lagging(facts.now_unix_ms),
+            name,
+        );
     }
     let remaining = facts.certificate_remaining;
     let expires = remaining.is_some_and(|left| left < CERTIFICATE_REMAINING_MIN);

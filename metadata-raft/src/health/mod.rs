@@ -41,6 +41,7 @@ pub(crate) fn cluster_health(cx: &Context) -> HealthReport {
             in_touch,
             repairs: &repairs,
             certificate_remaining: identity::remaining(),
+            now_unix_ms: crate::clock::unix_ms(),
         });
         drop(board);
         report(&cx.leader.onsets, view.now, conditions)

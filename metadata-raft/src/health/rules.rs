@@ -161,6 +161,24 @@ pub const STUCK: Rule = Rule {
     action: "Bring the client back. If it is gone for good, run `ashlar volume detach VOLUME`.",
 };
 
+pub const MIRROR_SPLIT: Rule = Rule {
+    name: "AshlarMirrorSplitBrain",
+    severity: "critical",
+    wait: Duration::ZERO,
+    impact: Degraded,
+    summary: "Mirrored volumes were written in both clusters, and are no longer replicated",
+    action: "Demote and resync the mirror in the cluster whose changes are to be discarded.",
+};
+
+pub const MIRROR_LAG: Rule = Rule {
+    name: "AshlarMirrorLag",
+    severity: "warning",
+    wait: Duration::ZERO,
+    impact: Degraded,
+    summary: "The standby of a mirror is far behind its primary",
+    action: "See the cause with `ashlar mirror status NAME` in both clusters.",
+};
+
 pub const SCHEDULE: Rule = Rule {
     name: "AshlarScheduleFailed",
     severity: "warning",
@@ -225,7 +243,7 @@ pub const CERTIFICATE: Rule = Rule {
 };
 
 /// All rules, the most urgent first.
-pub const ALL: [&Rule; 22] = [
+pub const ALL: [&Rule; 24] = [
     &NO_QUORUM,
     &UNAVAILABLE,
     &ROLLED_BACK,
@@ -236,12 +254,14 @@ pub const ALL: [&Rule; 22] = [
     &UNMENDED,
     &DISK_FAILED,
     &POOL_FULL,
+    &MIRROR_SPLIT,
     &MEMBER_DOWN,
     &NODE_SILENT,
     &DISK_DOWN,
     &DEGRADED,
     &STUCK,
     &SCHEDULE,
+    &MIRROR_LAG,
     &NO_ZONES,
     &UNPLACED,
     &DISK_FULL,

@@ -129,6 +129,7 @@ impl World {
             in_touch: self.in_touch,
             repairs: &self.repairs,
             certificate_remaining: None,
+            now_unix_ms: 0,
         });
         report(&self.onsets, self.now, conditions)
     }

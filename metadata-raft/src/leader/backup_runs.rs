@@ -7,6 +7,7 @@
 use std::time::{Duration, Instant};
 
 use ashlar_proto::rpc::metadata::{self as pb, BackupRunId, BackupWorkerKind};
+use tonic::Status;
 
 const DEFAULT_LEASE: Duration = Duration::from_secs(30);
 /// A queued run fails after this many lease periods without an eligible worker (J6).
@@ -14,6 +15,10 @@ const LEASES_WITHOUT_WORKER: u32 = 4;
 /// Delay before a worker with the `backup` role can claim a run. A new leader needs this long to
 /// hear from every storage daemon whether it accepts the role.
 const HEARTBEAT_WAIT: Duration = Duration::from_secs(2);
+
+/// A request is forgotten after this long without a worker or a caller (J9).
+const REQUEST_LIFETIME: Duration = Duration::from_secs(3600);
+const RUNS_MAX: usize = 10_000;
 
 /// How a run ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -28,7 +33,7 @@ pub(crate) enum End {
 
 pub(crate) struct BackupRuns {
     lease: Duration,
-    /// In queue order, about one per schedule at most.
+    /// In queue order: about one per schedule at most, and the requests.
     runs: Vec<Entry>,
     /// The last poll of an eligible worker.
     worker_seen: Option<Instant>,
@@ -46,6 +51,8 @@ struct Entry {
     /// The volumes of the job.
     volume_ids: Vec<Vec<u8>>,
     end: Option<End>,
+    /// Set for a request: its result, once it has ended.
+    backups: Option<Vec<pb::BackupInfo>>,
 }
 
 #[derive(PartialEq)]
@@ -104,7 +111,75 @@ impl BackupRuns {
             job: None,
             volume_ids: Vec::new(),
             end: None,
+            backups: None,
         });
+    }
+
+    /// Queues a request unless it is known, and returns its result once (J9).
+    pub fn request(
+        &mut self,
+        request: pb::BackupRequest,
+        now: Instant,
+    ) -> Result<Option<pb::BackupRunResult>, Status> {
+        let id = BackupRunId {
+            schedule_id: [request.id.as_slice(), &request.volume_id].concat(),
+            number: request.action() as u64,
+        };
+        self.runs
+            .retain(|run| run.backups.is_none() || now - run.renewed < REQUEST_LIFETIME);
+        let (outcome, message) = match self.end(&id, now) {
+            None if self.runs.iter().any(|run| run.id == id) => return Ok(None),
+            None | Some(End::Interrupted(_)) => {
+                return self.enqueue_request(id, request, now).map(|()| None);
+            }
+            Some(End::Done) => (pb::BackupRunOutcome::Done, String::new()),
+            Some(End::Failed(why)) => (pb::BackupRunOutcome::Failed, why),
+            Some(End::NoWorker) => (
+                pb::BackupRunOutcome::Failed,
+                "no backup worker is running".to_owned(),
+            ),
+        };
+        let backups = self
+            .runs
+            .iter_mut()
+            .find(|run| run.id == id)
+            .and_then(|run| run.backups.take());
+        self.remove(&id);
+        Ok(Some(pb::BackupRunResult {
+            outcome: outcome.into(),
+            message,
+            backups: backups.unwrap_or_default(),
+        }))
+    }
+
+    fn enqueue_request(
+        &mut self,
+        id: BackupRunId,
+        request: pb::BackupRequest,
+        now: Instant,
+    ) -> Result<(), Status> {
+        self.remove(&id);
+        if self.runs.len() >= RUNS_MAX {
+            return Err(Status::aborted(
+                "too many backup requests are queued; try again",
+            ));
+        }
+        let job = pb::BackupJob {
+            id: Some(id.clone()),
+            schedule: format!("{:?} request", request.action()),
+            request: Some(request),
+            ..pb::BackupJob::default()
+        };
+        self.runs.push(Entry {
+            id,
+            owner: Owner::Queued,
+            renewed: now,
+            job: Some(job),
+            volume_ids: Vec::new(),
+            end: None,
+            backups: Some(Vec::new()),
+        });
+        Ok(())
     }
 
     pub fn remove(&mut self, id: &BackupRunId) {
@@ -148,6 +223,9 @@ impl BackupRuns {
             if let Some(held) = held {
                 run.job = None;
                 run.end = held.result.as_ref().map(reported_end);
+                if let (Some(backups), Some(result)) = (&mut run.backups, &held.result) {
+                    backups.clone_from(&result.backups);
+                }
             }
             jobs.extend(run.job.clone());
         }
@@ -268,6 +346,7 @@ mod tests {
     /// A poll that holds run 0.
     fn holding(worker: &str, is_done: bool) -> pb::PollBackupRunsRequest {
         let done = pb::BackupRunResult {
+            backups: Vec::new(),
             outcome: pb::BackupRunOutcome::Done.into(),
             message: String::new(),
         };
@@ -304,6 +383,28 @@ mod tests {
             idle("a"),
         ];
         assert_eq!(polls.map(|p| runs.poll(&p, now).len()), [0, 1, 1, 0, 0]);
+    }
+
+    #[test]
+    fn a_request_runs_once_however_often_it_is_asked_for() {
+        let (mut runs, now) = queue(0);
+        let ask = |runs: &mut BackupRuns, at| {
+            runs.request(pb::BackupRequest::default(), at)
+                .ok()
+                .flatten()
+        };
+        assert_eq!((ask(&mut runs, now), ask(&mut runs, now)), (None, None));
+        assert_eq!([(); 2].map(|()| runs.poll(&idle("a"), now).len()), [0, 1]);
+        // Its worker is lost, so it is queued again.
+        let later = now + 2 * DEFAULT_LEASE;
+        assert_eq!(ask(&mut runs, later), None);
+        assert_eq!([(); 2].map(|()| runs.poll(&idle("b"), later).len()), [0, 1]);
+        runs.poll(&holding("b", true), later);
+        assert_eq!(
+            ask(&mut runs, later).map(|r| r.outcome()),
+            Some(pb::BackupRunOutcome::Done)
+        );
+        assert!(runs.runs.is_empty());
     }
 
     #[test]

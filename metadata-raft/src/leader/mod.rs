@@ -10,6 +10,7 @@ pub(crate) mod client_search;
 pub(crate) mod io_stats;
 pub mod liveness;
 pub(crate) mod maintenance;
+pub(crate) mod mirror_reports;
 pub(crate) mod onsets;
 pub(crate) mod pending_snapshots;
 pub(crate) mod relocations;
@@ -21,6 +22,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use ashlar_proto::ids::{ClientId, DiskId, VolumeId};
+use ashlar_proto::rpc::metadata::BackupRunResult;
 use tokio::sync::Notify;
 
 use self::backup_runs::BackupRuns;
@@ -28,6 +30,7 @@ use self::client_search::ClientSearch;
 use self::io_stats::IoStatsBoard;
 use self::liveness::{Liveness, View};
 use self::maintenance::MaintenanceBoard;
+use self::mirror_reports::MirrorReports;
 use self::onsets::Onsets;
 use self::pending_snapshots::PendingSnapshots;
 use self::relocations::RelocationBoard;
@@ -49,6 +52,9 @@ pub(crate) struct LeaderState {
     pub client_search: ClientSearch,
     pub io_stats: IoStatsBoard,
     pub onsets: Onsets,
+    pub mirror_reports: MirrorReports,
+    /// The last listing of the default repository, and when it arrived.
+    pub backup_list: Mutex<Option<(Instant, BackupRunResult)>>,
     pub hints: Hints,
 }
 

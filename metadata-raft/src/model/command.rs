@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use ashlar_proto::floor::{self, Floor};
 use ashlar_proto::ids::{
-    ClientId, ClusterId, DiskId, Epoch, GroupIndex, Incarnation, NodeId, PoolId, ReplicaState,
-    SnapshotId, VolumeId,
+    ClientId, ClusterId, DiskId, Epoch, GroupIndex, Incarnation, MirrorId, NodeId, PointId, PoolId,
+    ReplicaState, SnapshotId, VolumeId,
 };
 use ashlar_proto::limits::Limits;
 use ashlar_proto::placement::Placement;
@@ -26,6 +26,7 @@ use super::apply::modify::ModifyVolume;
 use super::apply::sharing::{LeaveSharing, ShareVolume};
 use super::cluster::{Disk, FlattenPolicy, Labels, Node, Pool, PoolSpec};
 use super::drain::{Part, Service};
+use super::mirror::{self, MirrorChange};
 use super::recovery::RestoreStep;
 use super::schedule::{Outcome, Run, Schedule, ScheduleId, UpdateSchedule};
 use super::scrub::ScrubCounts;
@@ -456,9 +457,23 @@ pub enum Operation {
         /// The leader's clock.
         now_unix_ms: u64,
     },
+    /// Changes a mirror (docs/internals/mirroring.md).
+    ChangeMirror(MirrorId, MirrorChange),
+    /// Reserves the snapshots of a mirror's next point, with an id for it if it is new (M2, M5).
+    ReservePoint(MirrorId, PointId, ReserveSnapshots),
 }
 
 impl Operation {
+    /// The snapshots that the command reserves, if any.
+    pub fn reservation(&self) -> Option<&ReserveSnapshots> {
+        match self {
+            Self::ReserveSnapshots(reserve)
+            | Self::ReserveForClone(reserve)
+            | Self::ReservePoint(_, _, reserve) => Some(reserve),
+            _ => None,
+        }
+    }
+
     /// The feature level from which on the command may be in the log (`ashlar_platform::level`). Each command is named, and no other arm takes a new one: at
     /// a level that is too low, members of the release before stop at it while the cluster is upgraded.
     pub fn level(&self) -> u32 {
@@ -547,6 +562,7 @@ impl Operation {
             | Self::RestoreVolume { .. }
             | Self::PurgeVolume(_)
             | Self::ExpireTrash { .. } => trash::LEVEL,
+            Self::ChangeMirror(..) | Self::ReservePoint(..) => mirror::LEVEL,
         }
     }
 }

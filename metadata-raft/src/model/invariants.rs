@@ -13,6 +13,7 @@ use super::apply::modify::may_go;
 use super::apply::publications::check_uses;
 use super::apply::sharing::check_sharing;
 use super::drain::{Part, Service};
+use super::mirror::check_mirrors;
 use super::snapshot::{Snapshot, SnapshotState, Snapshots};
 use super::trash::check_trash;
 use super::volume::{AttachMode, FormatState, Group, Replica, Volume};
@@ -380,6 +381,7 @@ pub fn check_state(state: &State) -> Check {
     check_sharing(state)?;
     check_absent(state)?;
     check_trash(state)?;
+    check_mirrors(state)?;
     check_uses(state)?;
     require(
         state.volume_by_name.len() == state.volumes.values().filter(|v| !v.hidden).count(),

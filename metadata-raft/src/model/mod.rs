@@ -16,6 +16,7 @@ mod drain;
 mod floors;
 mod image;
 mod invariants;
+pub mod mirror;
 mod rebuilt;
 pub mod recovery;
 mod schedule;
@@ -147,6 +148,7 @@ pub struct State {
     rebuilt: rebuilt::Rebuilt,
     splits: BTreeMap<VolumeId, FirstSplit>,
     trash: trash::Trash,
+    mirrors: mirror::Mirrors,
     tickets: Tickets,
     /// What every member, daemon and volume client speaks, and the release that raised it; `None`: the first level.
     level: Option<(u32, String)>,
@@ -465,6 +467,7 @@ impl State {
         self.floors.remove(volume.id);
         self.rebuilt.clear(volume.id);
         self.splits.remove(&volume.id);
+        self.retire_epoch(volume.epoch);
         self.put_sharing(volume.id, Sharing::default());
         self.put_absent(volume.id, None);
         self.layers_generation += u64::from(volume.layers.revision > 0);

@@ -8,6 +8,7 @@ use super::State;
 use super::apply::force_promote::Promotion;
 use super::apply::sharing::{Sharer, Sharing};
 use super::cluster::{Disk, FailureDomain, FlattenPolicy, Pool, PoolSpec, ZONE_LABEL};
+use super::mirror::MirrorRole;
 use super::snapshot::{Snapshot, SnapshotState};
 use super::volume::{AttachMode, Attachment, Format, FormatState, Parent, Replica, Source, Volume};
 
@@ -116,6 +117,22 @@ pub fn volume(state: &State, volume: &Volume) -> pb::Volume {
         }),
         link_floor: state.floors().of_link(volume.id).map(Into::into),
         rebuilt_disk_ids: state.rebuilt.of(volume.id).map(|d| d.to_vec()).collect(),
+        mirror: state
+            .mirrors()
+            .of_volume(volume.id)
+            .map(|mirror| pb::VolumeMirror {
+                name: mirror.name.clone(),
+                role: mirror_role(mirror.role).into(),
+            }),
+    }
+}
+
+pub(crate) fn mirror_role(role: MirrorRole) -> pb::MirrorRole {
+    match role {
+        MirrorRole::Primary => pb::MirrorRole::Primary,
+        MirrorRole::Demoting => pb::MirrorRole::Demoting,
+        MirrorRole::Standby => pb::MirrorRole::Standby,
+        MirrorRole::Promoting => pb::MirrorRole::Promoting,
     }
 }
 
@@ -230,7 +247,7 @@ fn attach_mode(mode: AttachMode) -> pb::AttachMode {
     }
 }
 
-fn format(format: &Format) -> pb::VolumeFormat {
+pub(crate) fn format(format: &Format) -> pb::VolumeFormat {
     pb::VolumeFormat {
         state: match format.state {
             FormatState::Formatting => pb::FormatState::Formatting,

@@ -86,8 +86,7 @@ impl Shared {
     /// A command is on its way into the log. If it reserves snapshots, their holders hear of it before it is durable, and have that time to
     /// do what a snapshot needs of them (S2).
     pub fn announce(&self, operation: &Operation) {
-        let (Operation::ReserveSnapshots(wish) | Operation::ReserveForClone(wish)) = operation
-        else {
+        let Some(wish) = operation.reservation() else {
             return;
         };
         let numbers = self.state().numbers_ahead(wish);

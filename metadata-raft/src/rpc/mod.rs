@@ -7,9 +7,11 @@
 //! - Heartbeats and statistics never enter the Raft log.
 
 pub(crate) mod auth;
+pub(crate) mod backup_requests;
 pub(crate) mod cluster;
 pub(crate) mod convert;
 pub(crate) mod forward;
+pub mod mirror;
 pub(crate) mod router;
 pub(crate) mod schedules;
 pub(crate) mod service;

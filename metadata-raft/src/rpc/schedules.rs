@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Instant;
 
 use ashlar_platform::input::url;
+use ashlar_proto::class_schedule::{self, ClassSchedule};
 use ashlar_proto::ids::{SnapshotId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
 use tonic::Status;
@@ -14,7 +15,7 @@ use crate::consensus::fault::{Fault, refusal_status};
 use crate::context::Context;
 use crate::cron::Times;
 use crate::model::{
-    BackupTarget, Command, Operation, Outcome, Run, Schedule, ScheduleId, State, Target,
+    BackupTarget, Command, KEEP_MAX, Operation, Outcome, Run, Schedule, ScheduleId, State, Target,
     UpdateSchedule, no_such_schedule, validate,
 };
 
@@ -116,7 +117,7 @@ pub(crate) async fn poll_backup_runs(
         let id = held.id?;
         let has_ended = match state.schedules().iter().find(|s| id.schedule_id == s.id.0) {
             Some(schedule) => schedule.runs != id.number || !schedule.is_running(),
-            // Cancelling the run of a deleted schedule would leave its snapshots behind.
+            // A request, or the run of a deleted schedule, which would leave its snapshots behind.
             None => held.result.is_some(),
         };
         has_ended.then_some(id)
@@ -145,6 +146,34 @@ fn check_level(cx: &Context, cron: &str) -> Result<(), Status> {
         "cron: time zones and steps such as 0/6 need feature level {needed}, but the cluster is \
          at level {level}; finish the upgrade first"
     )))
+}
+
+/// Validates the class schedules among a new volume's labels (J10).
+pub(crate) fn check_class_schedules(
+    cx: &Context,
+    labels: &HashMap<String, String>,
+) -> Result<(), Status> {
+    for label in class_schedule::LABELS {
+        let Some(value) = labels.get(label) else {
+            continue;
+        };
+        let invalid = |why: &str| Status::invalid_argument(format!("{label}: {why}"));
+        let schedule =
+            ClassSchedule::parse(value).ok_or_else(|| invalid("expected CRON;KEEP;NAMESPACE"))?;
+        check_times(schedule.cron, unix_ms()).map_err(|status| invalid(status.message()))?;
+        if !(1..=KEEP_MAX).contains(&schedule.keep) {
+            return Err(invalid(&format!(
+                "the number to keep must be between 1 and {KEEP_MAX}"
+            )));
+        }
+        if cx.consensus.state().level().0 < class_schedule::LEVEL {
+            return Err(Status::failed_precondition(format!(
+                "{label}: needs feature level {}; finish the upgrade first",
+                class_schedule::LEVEL
+            )));
+        }
+    }
+    Ok(())
 }
 
 fn check_times(cron: &str, now_unix_ms: u64) -> Result<(), Status> {

@@ -9,8 +9,10 @@ use tonic::{Request, Response, Status};
 
 use super::auth::audit::AuditRecord;
 use super::auth::origin::Origin;
+use super::auth::worker_roles::check_watch;
 use super::cluster::recovery::{self, StateStream};
 use super::cluster::{disks, drain, heartbeat, members, nodes, pools};
+use super::mirror::worker;
 use super::router::{ATTEMPT_TIMEOUT, confirmed_cluster, route};
 use super::snapshot::{self, reader};
 use super::volume::watch::{self, EventStream};
@@ -18,7 +20,7 @@ use super::volume::{
     attach, clones, deletion, floors, force_promote, io_reports, migrate, modify, provision,
     publications, replicas, scrubs, sharing,
 };
-use super::{schedules, tickets, views};
+use super::{backup_requests, mirror, schedules, tickets, views};
 use crate::context::Context;
 use crate::metrics::{count_call, record_call};
 
@@ -92,6 +94,7 @@ macro_rules! routed {
                 request: Request<pb::WatchVolumesRequest>,
             ) -> Reply<EventStream> {
                 self.0.consensus.check_recovered("watch_volumes")?;
+                check_watch(&self.0, &Origin::of(&request), &request.get_ref().volume_ids).await?;
                 let request = request.into_inner();
                 let call = async { watch::start(self.0.clone(), request).map(Response::new) };
                 count_call("watch_volumes", call).await
@@ -134,6 +137,16 @@ routed! {
     schedules::poll_backup_runs: pb::PollBackupRunsRequest => pb::PollBackupRunsResponse;
     schedules::pause_schedule: pb::PauseScheduleRequest => pb::Schedule;
     schedules::delete_schedule: pb::DeleteScheduleRequest => pb::DeleteScheduleResponse;
+    backup_requests::request_backup: pb::RequestBackupRequest => pb::RequestBackupResponse;
+    mirror::enable_mirror: pb::EnableMirrorRequest => pb::Mirror;
+    mirror::disable_mirror: pb::DisableMirrorRequest => pb::DisableMirrorResponse;
+    mirror::promote_mirror: pb::PromoteMirrorRequest => pb::Mirror;
+    mirror::demote_mirror: pb::DemoteMirrorRequest => pb::Mirror;
+    mirror::resync_mirror: pb::ResyncMirrorRequest => pb::Mirror;
+    mirror::list_mirrors: pb::ListMirrorsRequest => pb::ListMirrorsResponse;
+    worker::adopt_mirror: pb::AdoptMirrorRequest => pb::Mirror;
+    worker::advance_mirror: pb::AdvanceMirrorRequest => pb::Mirror, |_| SNAPSHOT_TIMEOUT;
+    worker::report_mirrors: pb::ReportMirrorsRequest => pb::ReportMirrorsResponse;
     snapshot::get_snapshot: pb::GetSnapshotRequest => pb::Snapshot;
     snapshot::list_snapshots: pb::ListSnapshotsRequest => pb::ListSnapshotsResponse;
     snapshot::delete_snapshots: pb::DeleteSnapshotsRequest => pb::DeleteSnapshotsResponse;

@@ -203,6 +203,7 @@ impl Running {
             Box::pin(io_history::run(cx.clone())),
             Box::pin(ticket_keys::run(cx.clone())),
             Box::pin(schedule::run(cx.clone())),
+            Box::pin(schedule::classes::run(cx.clone())),
             Box::pin(metadata_backup::run(cx.clone(), options.backups.clone())),
             Box::pin(feature_level::run(
                 cx.clone(),

@@ -6,8 +6,10 @@ use std::sync::Arc;
 
 use ashlar_platform::observe::{Metric, Scrape};
 use ashlar_proto::ids::ReplicaState;
+use ashlar_proto::rpc::metadata::MirrorState;
 use tonic_health::server::HealthReporter;
 
+use crate::clock::unix_ms;
 use crate::context::Context;
 use crate::dashboard::view::Health;
 use crate::health::collect_health;
@@ -132,6 +134,26 @@ fn collect_cluster(scrape: &Scrape, state: &State, view: &View<'_>) {
     for schedule in state.schedules().iter() {
         let labels = [schedule.name.as_str()];
         scrape.set(&metrics::SCHEDULE_FAILING, &labels, schedule.is_failing());
+    }
+
+    let now = unix_ms();
+    for mirror in state.mirrors().iter() {
+        let labels = [mirror.name.as_str()];
+        scrape.set(
+            &metrics::MIRROR_LAG,
+            &labels,
+            mirror.lag_ms(now) as f64 / 1000.0,
+        );
+        scrape.set(
+            &metrics::MIRROR_INTERVAL,
+            &labels,
+            mirror.settings.interval_seconds,
+        );
+        scrape.set(
+            &metrics::MIRROR_SPLIT,
+            &labels,
+            mirror.state() == MirrorState::SplitBrain,
+        );
     }
 
     let (mut alive, mut silent, mut attach_only) = (0, 0, 0);

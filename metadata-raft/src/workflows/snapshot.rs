@@ -46,12 +46,11 @@ pub(crate) async fn take_snapshots(
     ids: Vec<SnapshotId>,
     reserve: Operation,
 ) -> Result<(Vec<SnapshotId>, PendingGuard<'_>), Fault> {
-    let volumes: Vec<VolumeId> = match &reserve {
-        Operation::ReserveSnapshots(wish) | Operation::ReserveForClone(wish) => {
-            wish.snapshots.iter().map(|s| s.volume).collect()
-        }
-        _ => Vec::new(),
-    };
+    let wished = reserve
+        .reservation()
+        .into_iter()
+        .flat_map(|wish| &wish.snapshots);
+    let volumes: Vec<VolumeId> = wished.map(|s| s.volume).collect();
     let began = Instant::now();
     loop {
         await_none_pending(cx, &volumes, began).await;
@@ -73,7 +72,7 @@ fn is_any_pending(cx: &Context, volumes: &[VolumeId]) -> bool {
 }
 
 /// Waits while a snapshot of one of the volumes is being taken.
-async fn await_none_pending(cx: &Context, volumes: &[VolumeId], began: Instant) {
+pub(crate) async fn await_none_pending(cx: &Context, volumes: &[VolumeId], began: Instant) {
     let mut changes = cx.consensus.shared().subscribe();
     while is_any_pending(cx, volumes) {
         let left = PENDING_TIMEOUT.saturating_sub(began.elapsed());
@@ -91,7 +90,7 @@ async fn try_take(
     ids: Vec<SnapshotId>,
     reserve: Operation,
 ) -> Result<(Vec<SnapshotId>, PendingGuard<'_>), Fault> {
-    if let Operation::ReserveSnapshots(wish) | Operation::ReserveForClone(wish) = &reserve {
+    if let Some(wish) = reserve.reservation() {
         let is_retry = cx.consensus.state().existing_snapshots(wish).is_some();
         if !is_retry {
             let volumes = wish.snapshots.iter().map(|s| s.volume);

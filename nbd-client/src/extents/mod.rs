@@ -126,8 +126,22 @@ impl BlockLists {
         base: Option<SnapshotId>,
         start_offset: u64,
     ) -> Result<Extents, ExtentsError> {
-        let source = source::Source::of_snapshot(self.members.clone(), snapshot, base).await?;
-        start(source, start_offset)
+        let source = source::Source::of_snapshot(self.members.clone(), snapshot, base, false);
+        start(source.await?, start_offset)
+    }
+
+    /// [`Self::changed`] for a caller that knows that no forced promotion (L1) followed the base.
+    ///
+    /// # Errors
+    /// As [`Self::changed`].
+    pub async fn changed_from_intact(
+        &self,
+        snapshot: SnapshotId,
+        base: Option<SnapshotId>,
+        start_offset: u64,
+    ) -> Result<Extents, ExtentsError> {
+        let source = source::Source::of_snapshot(self.members.clone(), snapshot, base, true);
+        start(source.await?, start_offset)
     }
 
     /// Extents in which a volume differs now from a snapshot of it. For its holder, who knows what is written

@@ -71,6 +71,7 @@ impl Source {
         members: Members,
         id: SnapshotId,
         base: Option<SnapshotId>,
+        is_base_intact: bool,
     ) -> Result<Self, ExtentsError> {
         let base = match base {
             Some(base) => Some(look(&members, base).await?),
@@ -97,7 +98,9 @@ impl Source {
                     "the base {old:?} is newer than {new:?}: name the older snapshot first"
                 )));
             }
-            check_truth_since(base, shown.volume.as_ref())?;
+            if !is_base_intact {
+                check_truth_since(base, shown.volume.as_ref())?;
+            }
             numbers.base = Some(SnapshotNumber(base.number));
         }
         let size_bytes = snapshot.size_bytes;

@@ -260,6 +260,16 @@ unserved! {
     list_trash(ListTrashRequest) -> ListTrashResponse;
     restore_volume(RestoreVolumeRequest) -> Volume;
     purge_volume(PurgeVolumeRequest) -> PurgeVolumeResponse;
+    request_backup(RequestBackupRequest) -> RequestBackupResponse;
+    enable_mirror(EnableMirrorRequest) -> Mirror;
+    disable_mirror(DisableMirrorRequest) -> DisableMirrorResponse;
+    promote_mirror(PromoteMirrorRequest) -> Mirror;
+    demote_mirror(DemoteMirrorRequest) -> Mirror;
+    resync_mirror(ResyncMirrorRequest) -> Mirror;
+    list_mirrors(ListMirrorsRequest) -> ListMirrorsResponse;
+    adopt_mirror(AdoptMirrorRequest) -> Mirror;
+    advance_mirror(AdvanceMirrorRequest) -> Mirror;
+    report_mirrors(ReportMirrorsRequest) -> ReportMirrorsResponse;
     publish_volume(PublishVolumeRequest) -> Volume;
     unpublish_volume(UnpublishVolumeRequest) -> Volume;
     detach_volume(DetachVolumeRequest) -> Volume;

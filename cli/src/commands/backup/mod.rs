@@ -6,7 +6,7 @@
 
 mod create;
 mod restore;
-mod worker;
+pub mod worker;
 
 use std::path::PathBuf;
 use std::time::Duration;

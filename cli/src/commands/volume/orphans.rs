@@ -138,7 +138,8 @@ fn is_orphan(volume: &pb::Volume, known: &BTreeSet<String>, unused_ms: u64, now_
     let unused = primary(volume).is_none()
         && volume.readers.is_empty()
         && volume.publications.is_empty()
-        && volume.reverting.is_none();
+        && volume.reverting.is_none()
+        && volume.mirror.is_none();
     let long = |since: u64| since > 0 && now_ms.saturating_sub(since) >= unused_ms;
     unused
         && volume.labels.contains_key(NAME_LABEL)

@@ -91,11 +91,18 @@ pub struct VolumeView {
     flatten: Option<FlattenView>,
     /// The snapshot that it is being reverted to.
     reverting: Option<String>,
+    mirror: Option<VolumeMirrorView>,
     promotions: Vec<promote::PromotionView>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     replica_list: Vec<VolumeReplicaView>,
     #[serde(skip_serializing_if = "Option::is_none")]
     snapshots: Option<Vec<SnapshotView>>,
+}
+
+#[derive(Serialize)]
+struct VolumeMirrorView {
+    name: String,
+    role: &'static str,
 }
 
 impl VolumeView {
@@ -144,6 +151,10 @@ impl VolumeView {
             reverting: (volume.reverting.as_ref())
                 .filter(|_| !is_restoring(volume))
                 .map(|r| r.snapshot_name.clone()),
+            mirror: volume.mirror.as_ref().map(|m| VolumeMirrorView {
+                name: m.name.clone(),
+                role: m.role().name(),
+            }),
             promotions: promote::views(volume),
             replica_list: Vec::new(),
             snapshots: None,
@@ -301,6 +312,12 @@ pub async fn show(name: &str, context: &mut Context) -> Result<()> {
         (
             "Reverting to",
             view.reverting.clone().unwrap_or_else(|| "-".to_owned()),
+        ),
+        (
+            "Mirror",
+            view.mirror
+                .as_ref()
+                .map_or_else(|| "-".to_owned(), |m| format!("{} ({})", m.name, m.role)),
         ),
         ("Promoted", promote::text(&volume)),
         ("Labels", output::labels(&view.labels)),

@@ -243,6 +243,7 @@ impl State {
             self.put_absent(part.volume, None);
             // The scrub has not read the promoted replica.
             self.scrub_checkpoints.remove(&part.volume);
+            self.damage_mirror(part.volume)?;
         }
         for (disk, volume, epoch) in left {
             let stays = |v: &Arc<Volume>| v.all_replicas().any(|(_, r)| r.disk == disk);

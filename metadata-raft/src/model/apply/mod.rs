@@ -25,6 +25,7 @@ use super::cluster::{Disk, Node, Pool, PoolSpec};
 use super::command::{Answer, Command, Operation, Refusal, Response};
 use super::dedup::Remembered;
 use super::drain::{Part, no_such_node};
+use super::mirror::MirrorChange;
 use super::{Change, State, validate};
 
 /// Volumes up to which debug builds check the whole state after each apply.
@@ -147,6 +148,8 @@ impl Operation {
             Self::RestoreVolume { .. } => 151,
             Self::PurgeVolume(_) => 152,
             Self::ExpireTrash { .. } => 153,
+            Self::ChangeMirror(..) => 160,
+            Self::ReservePoint(..) => 161,
         }
     }
 
@@ -184,6 +187,13 @@ impl Operation {
                 | Self::EndMigration { .. }
                 | Self::NoteIdle { .. }
                 | Self::ExpireTrash { .. }
+                | Self::ChangeMirror(
+                    _,
+                    MirrorChange::Observe(_)
+                        | MirrorChange::Begin { .. }
+                        | MirrorChange::Checkpoint { .. }
+                )
+                | Self::ReservePoint(..)
                 | Self::LeaveSharing(_)
                 | Self::HandOver { .. }
         )
@@ -242,7 +252,10 @@ fn execute(state: &mut State, operation: &Operation) -> Response {
         Operation::ReserveForClone(reserve) => state.reserve_snapshots(reserve, true),
         Operation::CommitSnapshots(commits) => state.commit_snapshots(commits),
         Operation::CancelSnapshots(ids) => state.cancel_snapshots(ids),
-        Operation::DeleteSnapshots(ids) => state.delete_snapshots(ids),
+        Operation::DeleteSnapshots(ids) => {
+            state.check_no_points(ids)?;
+            state.delete_snapshots(ids)
+        }
         Operation::ForgetSnapshots(ids) => Ok(state.forget_snapshots(ids)),
         Operation::BeginRevert { volume, snapshot } => state.begin_revert(*volume, *snapshot),
         Operation::EndRevert {
@@ -337,6 +350,8 @@ fn execute(state: &mut State, operation: &Operation) -> Response {
             volumes,
             now_unix_ms,
         } => Ok(state.expire_trash(volumes, *now_unix_ms)),
+        Operation::ChangeMirror(id, change) => state.change_mirror(*id, change),
+        Operation::ReservePoint(id, point, reserve) => state.reserve_point(*id, *point, reserve),
     }
 }
 

@@ -251,6 +251,7 @@ impl State {
                 mode_text(*has)
             )));
         }
+        self.check_not_standby(&volume)?;
         self.check_reverting(&volume, false)?;
         // All of them have the same.
         if let Some(has) = volume.publications.values().next()

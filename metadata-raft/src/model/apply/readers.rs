@@ -45,6 +45,7 @@ impl State {
         }
         let volume = self.require_volume(open.volume)?;
         self.check_published(volume, open.node)?;
+        self.check_not_standby(volume)?;
         self.check_reverting(volume, false)?;
         self.check_not_shared(volume, "attach it read-only")?;
         let holder = volume.holder.as_ref().filter(|_| !volume.is_readable());

@@ -80,6 +80,8 @@ impl State {
         snapshot: SnapshotId,
     ) -> Response {
         let volume = self.require_volume(id)?.clone();
+        self.check_not_standby(&volume)?;
+        self.check_no_points(&[snapshot])?;
         let name = &volume.name;
         let found = self.snapshots.get(snapshot).filter(|s| s.is_shown());
         let found = found.ok_or_else(|| {

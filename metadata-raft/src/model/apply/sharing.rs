@@ -241,6 +241,7 @@ impl State {
     ) -> Result<(), Refusal> {
         self.check_published(volume, open.node)?;
         self.check_may_write(volume, open.node)?;
+        self.check_not_standby(volume)?;
         self.check_reverting(volume, false)?;
         let mut others = self.users(volume);
         let other =

@@ -103,6 +103,15 @@ impl State {
         reserve: &ReserveSnapshots,
         for_clone: bool,
     ) -> Response {
+        self.reserve_checked(reserve, for_clone, Self::check_may_reserve)
+    }
+
+    pub(in crate::model) fn reserve_checked(
+        &mut self,
+        reserve: &ReserveSnapshots,
+        for_clone: bool,
+        check: fn(&Self, &Volume) -> Result<(), Refusal>,
+    ) -> Response {
         check_reservation(reserve)?;
         if let Some(existing) = self.existing_snapshots(reserve) {
             return existing;
@@ -113,7 +122,7 @@ impl State {
                 return Err(Refusal::internal("snapshot_id: must be a new id"));
             }
             let volume = self.require_volume(new.volume)?;
-            self.check_may_reserve(volume)?;
+            check(self, volume)?;
             let mut next = Volume::clone(volume);
             next.snapshot = SnapshotNumber(next.snapshot.0 + 1);
             nexts.push(next);
@@ -151,6 +160,14 @@ impl State {
     /// # Errors
     /// The refusal.
     pub fn check_may_reserve(&self, volume: &Volume) -> Result<(), Refusal> {
+        self.check_not_standby(volume)?;
+        self.check_is_ready_for_snapshot(volume)
+    }
+
+    pub(in crate::model) fn check_is_ready_for_snapshot(
+        &self,
+        volume: &Volume,
+    ) -> Result<(), Refusal> {
         let name = &volume.name;
         if volume.is_snapshot_pending() {
             return Err(busy(name));
@@ -240,6 +257,7 @@ impl State {
                 }
             }
         }
+        self.commit_point(commits[0].snapshot)?;
         let ids = commits.iter().map(|c| c.snapshot).collect();
         Ok(Answer::Snapshots(ids))
     }

@@ -30,7 +30,7 @@ pub(in crate::model) enum Purpose {
     Use,
     /// The same, by one that can come back (R11).
     Last,
-    /// To bring it back to a snapshot, or to restore a backup to it.
+    /// To bring it back to a snapshot, to restore a backup to it, or to write a mirror's standby.
     Revert,
     /// By a client that uses it together with others.
     Share,
@@ -350,6 +350,7 @@ impl State {
         let Some(volume) = self.volumes.get(&id).filter(|v| !v.hidden).cloned() else {
             return Ok(None);
         };
+        self.check_not_mirrored(&volume)?;
         if let Some(user) = self.in_the_way(&volume) {
             return Err(Refusal::precondition(format!(
                 "volume {} is attached by {}; {}",
@@ -400,7 +401,12 @@ impl State {
         if !is_read && !stands_in {
             self.check_may_write(volume, open.node)?;
         }
-        self.check_reverting(volume, purpose == Purpose::Revert)?;
+        if purpose != Purpose::Revert || !self.is_mirror_owner(volume.id, open.client) {
+            if purpose != Purpose::Care {
+                self.check_not_standby(volume)?;
+            }
+            self.check_reverting(volume, purpose == Purpose::Revert)?;
+        }
         let in_the_way = |a: &&Attachment| a.client != open.client && a.mode != AttachMode::Care;
         if purpose == Purpose::Care && !self.is_to_be_cared_for(volume) {
             return Err(Refusal::precondition(format!(

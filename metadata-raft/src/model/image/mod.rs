@@ -27,6 +27,7 @@ use super::cluster::{Disk, FlattenPolicy, Labels, Node, Pool};
 use super::dedup::Remembered;
 use super::drain::{Part, Service};
 use super::invariants::check_volume;
+use super::mirror::Mirror;
 use super::schedule::Schedule;
 use super::scrub::Scrub;
 use super::snapshot::Snapshot;
@@ -96,6 +97,8 @@ pub(super) enum Record {
     Split(VolumeId, super::FirstSplit),
     TrashRetention(PoolId, u64),
     Trashed(VolumeId, TrashEntry),
+    Mirror(Arc<Mirror>),
+    RetiredEpoch(Epoch),
 }
 
 fn config() -> bincode::config::Configuration<
@@ -154,6 +157,7 @@ impl State {
             rebuilt: self.rebuilt.clone(),
             splits: self.splits.clone(),
             trash: self.trash.clone(),
+            mirrors: self.mirrors.clone(),
             ..Self::default()
         }
     }
@@ -253,6 +257,12 @@ impl State {
         }
         for (volume, entry) in &self.trash.entries {
             put(Record::Trashed(*volume, *entry))?;
+        }
+        for mirror in self.mirrors.iter() {
+            put(Record::Mirror(mirror.clone()))?;
+        }
+        if self.mirrors.retired > Epoch(0) {
+            put(Record::RetiredEpoch(self.mirrors.retired))?;
         }
         let bytes = bincode::serde::encode_to_vec(Record::End(count), config())?;
         out.write_all(&(bytes.len() as u32).to_le_bytes())?;
@@ -362,6 +372,8 @@ impl State {
             Record::Trashed(volume, entry) => {
                 self.trash.entries.insert(volume, entry);
             }
+            Record::Mirror(mirror) => self.mirrors.insert(Arc::unwrap_or_clone(mirror)),
+            Record::RetiredEpoch(epoch) => self.mirrors.retired = epoch,
             Record::End(_) => {}
         }
         Ok(())

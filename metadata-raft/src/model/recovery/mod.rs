@@ -324,7 +324,9 @@ impl<'a> Planner<'a> {
                 for snapshot in snapshots.0 {
                     state.snapshots.insert(snapshot);
                 }
-                outcome.unfinished = state.take_up(&candidate.evidence, &mut volume);
+                outcome.unfinished = state
+                    .take_up(&candidate.evidence, &mut volume)
+                    .or_else(|| sources.backup?.former_mirror(*id));
                 self.add_promotions(&mut state, choice, &volume);
                 add_missing_disks(&mut state, &volume);
                 state.volumes.insert(*id, Arc::new(volume));

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::choose::Looked;
 use crate::model::command::{Answer, Refusal, Response};
 use crate::model::image::{IMAGE_VERSION, ImageError, Record, decode};
-use crate::model::{State, check_state, trash};
+use crate::model::{State, check_state, mirror, trash};
 
 /// Bytes of records from which on a new step is begun.
 const STEP_BYTES: usize = 1024 * 1024;
@@ -80,6 +80,8 @@ pub(super) fn merged(registered: &State, backup: &State, looked: &Looked) -> Sta
     state.promotions.clear();
     state.scrubs.clear();
     state.trash.entries.clear();
+    // M12.
+    state.mirrors = Default::default();
     state.level.clone_from(&registered.level);
     let mut renamed = BTreeMap::new();
     for node in registered.nodes.values() {
@@ -216,6 +218,7 @@ impl RestoreStep {
             rest = after;
             let needed = |r: &Record| match r {
                 Record::TrashRetention(..) | Record::Trashed(..) => trash::LEVEL,
+                Record::Mirror(_) | Record::RetiredEpoch(_) => mirror::LEVEL,
                 Record::Level(..)
                 | Record::Limits(..)
                 | Record::Migration(..)
@@ -361,6 +364,8 @@ impl State {
             | Record::Answer(_)
             | Record::End(_)
             | Record::Level(..)
+            | Record::Mirror(_)
+            | Record::RetiredEpoch(_)
             | Record::Split(..)
             | Record::Floor(..)
             | Record::LinkFloor(..)

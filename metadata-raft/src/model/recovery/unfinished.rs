@@ -6,7 +6,7 @@
 //! - Where somebody did, it may be complete, and in use for long. It is taken as it is, and people are told: only they know.
 //! - Disks do not tell of either. Without a backup such a volume looks complete.
 
-use ashlar_proto::ids::SnapshotNumber;
+use ashlar_proto::ids::{SnapshotNumber, VolumeId};
 
 use super::choose::Evidence;
 use crate::model::State;
@@ -14,6 +14,16 @@ use crate::model::snapshot::SnapshotState;
 use crate::model::volume::Volume;
 
 impl State {
+    /// The warning for a volume that was mirrored in this backup (M12).
+    pub(super) fn former_mirror(&self, volume: VolumeId) -> Option<String> {
+        let mirror = self.mirrors.of_volume(volume)?;
+        Some(format!(
+            "it belonged to mirror {}, which is not recovered; if this cluster was the standby, \
+             the volume may hold an incomplete transfer, so revert it to its newest snapshot",
+            mirror.name
+        ))
+    }
+
     /// Marks a volume that is still to be finished, once its snapshots are here. What people are to know.
     pub(super) fn take_up(&self, evidence: &Evidence<'_>, volume: &mut Volume) -> Option<String> {
         let backup = evidence.backup?;

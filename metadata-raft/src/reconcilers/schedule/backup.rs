@@ -74,6 +74,7 @@ fn job(schedule: &Schedule, selection: Selection) -> Result<pb::BackupJob, Strin
         // Otherwise an unmounted file system would silently get a new repository on the local disk.
         create_repository: schedule.succeeded_unix_ms == 0,
         skipped_volumes: failure,
+        request: None,
     })
 }
 

@@ -8,6 +8,7 @@
 //!   due time during the previous run is recorded as skipped.
 
 mod backup;
+pub(crate) mod classes;
 pub(crate) mod local_worker;
 mod record;
 mod selection;

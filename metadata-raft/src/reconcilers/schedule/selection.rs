@@ -5,8 +5,9 @@
 
 use ashlar_proto::ids::VolumeId;
 
+use super::classes::is_of_class;
 use crate::context::Context;
-use crate::model::{Schedule, State, Target, validate};
+use crate::model::{Schedule, State, Target, Volume, validate};
 use crate::rpc::schedules::leave_out;
 use crate::workflows::maintenance::settle;
 
@@ -24,6 +25,8 @@ pub(super) async fn select(cx: &Context, schedule: &Schedule) -> Result<Selectio
     let selected = volumes(&cx.consensus.state(), &schedule.target);
     let (mut volumes, missing) = match selected {
         Ok(volumes) => (volumes, Ok(())),
+        // Its last snapshots age out, and then it is deleted.
+        Err(_) if is_of_class(schedule) && !has_volumes(cx, schedule) => (Vec::new(), Ok(())),
         Err(why) => (Vec::new(), Err(why)),
     };
     settle(cx, volumes.iter().map(|v| v.0).collect()).await;
@@ -34,13 +37,28 @@ pub(super) async fn select(cx: &Context, schedule: &Schedule) -> Result<Selectio
     })
 }
 
+/// Standby volumes have their primary's labels, but cannot be snapshotted.
+fn is_selected(state: &State, target: &Target, volume: &Volume) -> bool {
+    target.selects(volume) && !state.mirrors().is_standby(volume.id)
+}
+
+fn has_volumes(cx: &Context, schedule: &Schedule) -> bool {
+    let state = cx.consensus.state();
+    state
+        .volumes()
+        .any(|v| is_selected(&state, &schedule.target, v))
+}
+
 fn volumes(state: &State, target: &Target) -> Result<Vec<(VolumeId, String)>, String> {
     let found: Vec<_> = match target {
         Target::Volume(id) => {
             let volume = state.volume(*id).into_iter();
             volume.filter(|v| target.selects(v)).collect()
         }
-        Target::Labels(_) => state.volumes().filter(|v| target.selects(v)).collect(),
+        Target::Labels(_) => state
+            .volumes()
+            .filter(|v| is_selected(state, target, v))
+            .collect(),
     };
     if found.is_empty() {
         return Err(match target {

@@ -18,6 +18,7 @@ use tonic::Status;
 
 use super::origin::Origin;
 use super::request_scope::{Actor, Scope};
+use super::worker_roles;
 use crate::consensus::fault::Fault;
 use crate::context::Context;
 use crate::leader::liveness::View;
@@ -35,8 +36,8 @@ pub(crate) async fn check_actor(
         Standing::Refused(why) => return Err(Status::unauthenticated(&**why).into()),
         Standing::Known(identity) => identity,
     };
-    if identity.role == Role::Backup {
-        return super::backup_role::check(cx, scope).await;
+    if worker_roles::is_worker(identity.role) {
+        return worker_roles::check(cx, identity.role, scope).await;
     }
     if matches!(identity.role, Role::Admin | Role::Metadata) || matches!(scope.actor, Actor::Any) {
         return Ok(());
@@ -97,7 +98,7 @@ fn may_serve(
 
 fn may_act(state: &State, identity: &Identity, actor: &Actor<'_>) -> Result<(), Status> {
     match *actor {
-        Actor::Any | Actor::DiskOwner { .. } => Ok(()),
+        Actor::Any | Actor::Viewer { .. } | Actor::DiskOwner { .. } => Ok(()),
         Actor::Registering { name, node } => {
             let known = NodeId::from_slice(node).and_then(|id| state.node(id));
             let foreign = known.map(|n| n.name.as_str()).filter(|n| !identity.is(n));

@@ -2,6 +2,6 @@
 
 pub(crate) mod audit;
 pub(crate) mod authorize;
-mod backup_role;
 pub(crate) mod origin;
 pub(crate) mod request_scope;
+pub(crate) mod worker_roles;

@@ -28,6 +28,8 @@ pub(crate) struct Scope<'a> {
 pub(crate) enum Actor<'a> {
     /// Any caller whose role allows the RPC.
     Any,
+    /// A caller that looks up a volume. The id is empty in a lookup by name.
+    Viewer { volume: &'a [u8] },
     /// A registering node. Its id may be empty.
     Registering { name: &'a str, node: &'a [u8] },
     /// A node.
@@ -68,6 +70,8 @@ pub(crate) enum Object<'a> {
     /// A node that registers itself.
     Registration(&'a pb::RegisterNodeRequest),
     Disk(&'a [u8]),
+    Mirror(&'a str),
+    Backup(Option<&'a pb::BackupRequest>),
     Volume(&'a [u8]),
     Volumes(&'a [Vec<u8>]),
     Snapshots(&'a [Vec<u8>]),
@@ -124,6 +128,12 @@ impl Object<'_> {
                 Some(id) => format!("disk {id}"),
                 None => "disk ?".to_owned(),
             },
+            Self::Mirror(name) => Object::Named("mirror", name).describe(state),
+            Self::Backup(request) => {
+                let request = request.cloned().unwrap_or_default();
+                let id = SnapshotId::from_slice(&request.id).unwrap_or_default();
+                format!("backup {id} ({:?})", request.action())
+            }
             Self::Volume(id) => of_volume(state, id),
             Self::Volumes(ids) => list(ids, |id| of_volume(state, id)),
             Self::Snapshots(ids) => list(ids, |id| of_snapshot(state, id)),
@@ -233,7 +243,7 @@ requests! {
     DeletePool(r: DeletePoolRequest) => Scope::changes(&r.request_id, Object::Named("pool", &r.name));
     ListPools(_r: ListPoolsRequest) => Scope::READS;
     CreateVolume(r: CreateVolumeRequest) => Scope::changes(&r.request_id, Object::Named("volume", &r.name));
-    GetVolume(_r: GetVolumeRequest) => Scope::READS;
+    GetVolume(r: GetVolumeRequest) => Scope::READS.by(Actor::Viewer { volume: &r.volume_id });
     ListVolumes(_r: ListVolumesRequest) => Scope::READS;
     ResizeVolume(r: ResizeVolumeRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id));
     ModifyVolume(r: ModifyVolumeRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id));
@@ -273,6 +283,16 @@ requests! {
     ListSchedules(_r: ListSchedulesRequest) => Scope::READS;
     UpdateSchedule(r: UpdateScheduleRequest) => Scope::changes(&r.request_id, Object::Named("schedule", &r.name));
     PollBackupRuns(_r: PollBackupRunsRequest) => Scope::READS;
+    RequestBackup(r: RequestBackupRequest) => Scope::changes(&r.request_id, Object::Backup(r.request.as_ref()));
+    EnableMirror(r: EnableMirrorRequest) => Scope::changes(&r.request_id, Object::Mirror(&r.name));
+    DisableMirror(r: DisableMirrorRequest) => Scope::changes(&r.request_id, Object::Mirror(&r.name));
+    PromoteMirror(r: PromoteMirrorRequest) => Scope::changes(&r.request_id, Object::Mirror(&r.name));
+    DemoteMirror(r: DemoteMirrorRequest) => Scope::changes(&r.request_id, Object::Mirror(&r.name));
+    ResyncMirror(r: ResyncMirrorRequest) => Scope::changes(&r.request_id, Object::Mirror(&r.name));
+    AdoptMirror(r: AdoptMirrorRequest) => Scope::changes(&r.request_id, Object::Mirror(&r.name));
+    ListMirrors(_r: ListMirrorsRequest) => Scope::READS;
+    AdvanceMirror(_r: AdvanceMirrorRequest) => Scope::READS;
+    ReportMirrors(_r: ReportMirrorsRequest) => Scope::READS;
     PauseSchedule(r: PauseScheduleRequest) => Scope::changes(&r.request_id, Object::Named("schedule", &r.name));
     DeleteSchedule(r: DeleteScheduleRequest) => Scope::changes(&r.request_id, Object::Named("schedule", &r.name));
     RenewTicket(r: RenewTicketRequest) => Scope::READS.by(Actor::Holder { volume: &r.volume_id, client: &r.client_id });

@@ -28,7 +28,7 @@ use crate::leader::liveness::View;
 use crate::model::State;
 
 const VIEWS: &str = "v1/overview, v1/health, v1/history, v1/nodes, v1/volumes, v1/rebuilds, v1/snapshots, \
-     v1/schedules, v1/audit and v1/usage";
+     v1/schedules, v1/backups, v1/mirrors, v1/audit and v1/usage";
 
 pub(crate) fn state_name(state: ReplicaState) -> &'static str {
     match state {
@@ -90,6 +90,8 @@ pub(crate) async fn get_view(cx: &Context, request: pb::GetViewRequest) -> Resul
         "v1/schedules" => {
             no_query().and_then(|_| json(&protection::schedules(&cx.consensus.state())))?
         }
+        "v1/backups" => no_query().and_then(|_| json(&protection::backups(cx)?))?,
+        "v1/mirrors" => no_query().and_then(|_| json(&protection::mirrors(cx)))?,
         "v1/history" => {
             let HistoryQuery { since } = query::parse(&request.query)?;
             json(&history(cx, since.unwrap_or(0)))?

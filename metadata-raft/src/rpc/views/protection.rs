@@ -1,17 +1,23 @@
-//! `v1/snapshots` and `v1/schedules`.
+//! `v1/snapshots`, `v1/schedules`, `v1/backups` and `v1/mirrors`.
 
 use std::cmp::Reverse;
+use std::sync::PoisonError;
+use std::time::{Duration, Instant};
 
 use ashlar_proto::rpc::metadata as pb;
 use serde::Deserialize;
 use tonic::Status;
 
 use super::query;
+use crate::context::Context;
 use crate::dashboard::view;
 use crate::model::{Schedule, Snapshot, SnapshotState, State};
 use crate::rpc::schedules::message;
+use crate::rpc::{backup_requests, mirror};
 
 const SNAPSHOTS_MAX: usize = 500;
+/// A listing reads every manifest of the repository.
+const BACKUPS_REFRESH: Duration = Duration::from_secs(60);
 
 #[derive(Deserialize, Default)]
 #[serde(default, deny_unknown_fields)]
@@ -76,4 +82,54 @@ fn row(state: &State, schedule: &Schedule) -> view::Schedule {
         succeeded_unix_ms: time(schedule.succeeded_unix_ms),
         last: schedule.last.map(run),
     }
+}
+
+/// All mirrors, by name.
+pub(super) fn mirrors(cx: &Context) -> view::Mirrors {
+    let state = cx.consensus.state();
+    let messages = state
+        .mirrors()
+        .iter()
+        .map(|m| mirror::message(cx, &state, m));
+    view::Mirrors {
+        mirrors: messages.map(|m| view::Mirror::from(&m)).collect(),
+    }
+}
+
+/// The last listing of the default repository. An old one is refreshed by a worker meanwhile.
+pub(super) fn backups(cx: &Context) -> Result<view::Backups, Status> {
+    let last = || {
+        cx.leader
+            .backup_list
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    };
+    let is_old = last()
+        .as_ref()
+        .is_none_or(|(at, _)| at.elapsed() >= BACKUPS_REFRESH);
+    let list = pb::BackupRequest {
+        action: pb::BackupAction::List.into(),
+        ..Default::default()
+    };
+    if is_old && let Some(result) = backup_requests::submit(cx, list)? {
+        *last() = Some((Instant::now(), result));
+    }
+    let Some((_, result)) = last().clone() else {
+        return Ok(view::Backups::default());
+    };
+    let text = |text: String| Some(text).filter(|text| !text.is_empty());
+    let backups = result.backups.into_iter().map(|backup| view::Backup {
+        id: uuid::Uuid::from_slice(&backup.backup_id)
+            .unwrap_or_default()
+            .to_string(),
+        volume: backup.volume_name,
+        claim: text(backup.claim),
+        size_bytes: backup.size_bytes,
+        snapshot_unix_ms: backup.snapshot_unix_ms,
+        schedule: text(backup.schedule),
+    });
+    Ok(view::Backups {
+        backups: Some(backups.collect()),
+        problem: text(result.message),
+    })
 }

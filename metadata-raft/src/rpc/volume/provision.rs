@@ -16,6 +16,7 @@ use crate::model::{
 };
 use crate::planner::placement::{self, Wish, growth};
 use crate::rpc::convert::{self, round_up, volume_id};
+use crate::rpc::schedules::check_class_schedules;
 
 /// Maximum page size.
 const PAGE_MAX: u32 = 1000;
@@ -25,6 +26,7 @@ pub(crate) async fn create_volume(
     request: pb::CreateVolumeRequest,
 ) -> Result<pb::Volume, Fault> {
     let key = convert::request_key(&request.request_id)?;
+    check_class_schedules(cx, &request.labels)?;
     if let Some(source) = request.source.clone() {
         if request.restore {
             return Err(Status::invalid_argument(
@@ -57,6 +59,25 @@ pub(crate) async fn create_volume(
     }
     cx.consensus.linearize().await?;
     commit_planned(plan, commit).await
+}
+
+/// Places a volume with a given id. `request` must have `must_be_new`.
+pub(crate) fn place_volume(
+    cx: &Context,
+    request: &pb::CreateVolumeRequest,
+    id: VolumeId,
+) -> Result<CreateVolume, Fault> {
+    match plan_volume(
+        cx,
+        &RequestKey::generate(),
+        request,
+        Limits::default(),
+        id,
+        unix_ms(),
+    )? {
+        Plan::Commit(create) => Ok(create),
+        Plan::Done(_) => Err(Status::internal("a new volume exists already").into()),
+    }
 }
 
 /// Plans a creation from the local state.

@@ -79,7 +79,7 @@ fn mode(mode: i32) -> Result<AttachMode, Status> {
     }
 }
 
-fn format(format: Option<pb::VolumeFormat>) -> Result<Format, Status> {
+pub(crate) fn format(format: Option<pb::VolumeFormat>) -> Result<Format, Status> {
     let format = format.unwrap_or_default();
     let state = match pb::FormatState::try_from(format.state) {
         Ok(pb::FormatState::Formatting) => FormatState::Formatting,

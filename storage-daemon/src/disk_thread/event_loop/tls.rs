@@ -22,12 +22,13 @@ use super::DiskThread;
 use crate::engine::{EngineEvent, PeerId};
 
 /// Roles whose owners may speak the data protocol.
-const MAY_CONNECT: [Role; 5] = [
+const MAY_CONNECT: [Role; 6] = [
     Role::Client,
     Role::Node,
     Role::Admin,
     Role::Metadata,
     Role::Backup,
+    Role::Mirror,
 ];
 /// How a TLS handshake starts.
 const HANDSHAKE: [u8; 2] = [22, 3];

@@ -1,0 +1,362 @@
+//! Mirrors: one cluster's record of volumes that it shares with a peer (docs/internals/mirroring.md).
+//!
+//! `plan` derives the next step from the record. `roles` has the operator's commands, `steps` the
+//! worker's, and `guards` the restrictions on other commands.
+
+mod guards;
+mod plan;
+mod roles;
+mod steps;
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::Arc;
+
+use ashlar_proto::ids::{ClientId, Epoch, MirrorId, PointId, SnapshotId, VolumeId};
+use ashlar_proto::limits::Limits;
+use serde::{Deserialize, Serialize};
+
+pub(super) use self::guards::check_mirrors;
+pub use self::plan::MirrorStep;
+use super::command::{Answer, CreateVolume, Refusal, Response};
+use super::volume::Format;
+use super::{State, validate};
+
+/// First feature level with mirrors.
+pub(super) const LEVEL: u32 = 4;
+/// Most volumes of a mirror.
+pub const VOLUMES_MAX: usize = 64;
+const MIRRORS_MAX: usize = 4096;
+/// M3.
+const POINTS_MAX: usize = 8;
+
+/// A cluster's role in a mirror.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum MirrorRole {
+    /// Clients may use the volumes.
+    Primary,
+    /// Waits for its final point.
+    Demoting,
+    /// Follows the peer.
+    Standby,
+    /// Waits for a rollback.
+    Promoting,
+}
+
+/// Set on the primary, and copied by the standby.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct MirrorSettings {
+    /// Time between points.
+    pub interval_seconds: u64,
+    /// Limit on the link; 0 for none.
+    pub bytes_per_second: u64,
+}
+
+/// What a point means for a promotion (M7).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum PointKind {
+    /// Nothing.
+    Periodic,
+    /// This cluster's demotion ended with it.
+    Final,
+    /// The peer's demotion ended with it, so this cluster may be promoted.
+    Handover,
+}
+
+/// A snapshot of all volumes at one instant.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Point {
+    /// The same in both clusters.
+    pub id: PointId,
+    /// By the clock of the cluster that was primary.
+    pub created_unix_ms: u64,
+    /// Its meaning here.
+    pub kind: PointKind,
+    /// A forced replica promotion may have changed it (M11).
+    pub damaged: bool,
+    /// In the order of the mirror's volumes.
+    pub snapshots: Vec<SnapshotId>,
+}
+
+/// A point that the peer has.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PeerPoint {
+    /// The same in both clusters.
+    pub id: PointId,
+    /// By the clock of the cluster that was primary.
+    pub created_unix_ms: u64,
+    /// The peer's demotion ended with it.
+    pub is_final: bool,
+    /// M11.
+    pub damaged: bool,
+}
+
+/// The cost of a complete transfer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TransferStats {
+    /// On the link.
+    pub bytes: u64,
+    /// Including interruptions.
+    pub duration_ms: u64,
+}
+
+/// A report of the peer.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Peer {
+    /// Its role.
+    pub role: MirrorRole,
+    /// Its settings.
+    pub settings: MirrorSettings,
+    /// Oldest first.
+    pub points: Vec<PeerPoint>,
+    /// Its last transfer, if it is a standby.
+    pub last_transfer: Option<TransferStats>,
+}
+
+/// A checkpoint: all earlier volumes, and this one below the offset, are durable.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct Position {
+    /// An index into the mirror's volumes; their number at the end.
+    pub volume: u32,
+    /// In bytes.
+    pub offset: u64,
+}
+
+/// A point on its way to this cluster (M5).
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Transfer {
+    /// The target.
+    pub point: PeerPoint,
+    /// The volumes' formats at the target.
+    pub formats: Vec<Option<Format>>,
+    /// `None` if all allocated blocks are sent.
+    pub base: Option<PointId>,
+    /// `None` until the heads equal the base.
+    pub position: Option<Position>,
+    /// Received so far.
+    pub bytes: u64,
+    /// The leader's clock.
+    pub began_unix_ms: u64,
+}
+
+/// One cluster's side of a mirror.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Mirror {
+    /// The same in both clusters.
+    pub id: MirrorId,
+    /// Likewise.
+    pub name: String,
+    /// Likewise. A new standby may not have created all of them yet.
+    pub volumes: Vec<VolumeId>,
+    /// Its settings.
+    pub settings: MirrorSettings,
+    /// The leader's clock.
+    pub created_unix_ms: u64,
+    /// This cluster's role.
+    pub role: MirrorRole,
+    /// One line of descent, oldest first (M3).
+    pub points: Vec<Point>,
+    /// The point whose snapshots were reserved last.
+    pub reserved: Option<Point>,
+    /// The last report.
+    pub peer: Option<Peer>,
+    /// Creation time of the newest point that both clusters had; 0 if none.
+    pub synced_unix_ms: u64,
+    /// The newest point, if an operator gave it up (M10).
+    pub abandoned: Option<PointId>,
+    /// The heads of a standby may differ from its newest point.
+    pub dirty: bool,
+    /// Counts attempts at transfers and rollbacks.
+    pub attempt: u64,
+    /// The client of the current attempt (M6).
+    pub owner: Option<ClientId>,
+    /// The unfinished transfer.
+    pub transfer: Option<Transfer>,
+    /// The last complete one.
+    pub last_transfer: Option<TransferStats>,
+}
+
+/// The identity and settings of a new mirror.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct NewMirror {
+    /// Its name.
+    pub name: String,
+    /// Its volumes.
+    pub volumes: Vec<VolumeId>,
+    /// Its settings.
+    pub settings: MirrorSettings,
+    /// The leader's clock.
+    pub now_unix_ms: u64,
+}
+
+/// A command for one mirror. Variants are only appended.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum MirrorChange {
+    /// Creates the primary of existing volumes.
+    Enable(NewMirror),
+    /// Creates the standby, without its volumes.
+    Adopt(NewMirror),
+    /// Creates a volume of a standby.
+    AddVolume(CreateVolume, Limits),
+    /// Changes the settings of a primary.
+    Configure(MirrorSettings),
+    /// M7.
+    Demote,
+    /// M7, M8.
+    Promote {
+        /// Also without the peer's final point.
+        force: bool,
+    },
+    /// M10.
+    Resync,
+    /// Removes the mirror and its points.
+    Disable {
+        /// Also deletes the volumes of a standby.
+        delete_volumes: bool,
+    },
+    /// Records the peer's report, or that it lacks the mirror.
+    Observe(Option<Peer>),
+    /// Begins an attempt at a transfer or rollback (M6).
+    Begin {
+        /// The attempt's client.
+        owner: ClientId,
+        /// The number of attempts so far.
+        attempt: u64,
+        /// The target and its volumes' formats; `None` for a rollback.
+        point: Option<(PointId, Vec<Option<Format>>)>,
+        /// The leader's clock.
+        now_unix_ms: u64,
+    },
+    /// Records the progress of a transfer, or the end of a rollback.
+    Checkpoint {
+        /// The attempt's client.
+        owner: ClientId,
+        /// What is durable.
+        position: Position,
+        /// Received so far.
+        bytes: u64,
+    },
+}
+
+/// All mirrors of a cluster.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct Mirrors {
+    by_id: BTreeMap<MirrorId, Arc<Mirror>>,
+    by_name: BTreeMap<String, MirrorId>,
+    by_volume: BTreeMap<VolumeId, MirrorId>,
+    /// The highest epoch of a deleted volume. A standby may reuse that volume's id (M13).
+    pub(super) retired: Epoch,
+}
+
+impl Mirrors {
+    /// A mirror by its id.
+    pub fn get(&self, id: MirrorId) -> Option<&Arc<Mirror>> {
+        self.by_id.get(&id)
+    }
+
+    /// A mirror by its name.
+    ///
+    /// # Errors
+    /// If it does not exist.
+    pub fn named(&self, name: &str) -> Result<&Arc<Mirror>, Refusal> {
+        let found = self.by_name.get(name).and_then(|id| self.get(*id));
+        found.ok_or_else(|| {
+            let shown: String = name.chars().take(validate::NAME_BYTES_MAX).collect();
+            no_such_mirror(format_args!("{shown:?}"))
+        })
+    }
+
+    /// The mirror that a volume belongs to.
+    pub fn of_volume(&self, volume: VolumeId) -> Option<&Arc<Mirror>> {
+        self.get(*self.by_volume.get(&volume)?)
+    }
+
+    /// Whether a volume is mirrored and closed to clients (M1).
+    pub fn is_standby(&self, volume: VolumeId) -> bool {
+        self.of_volume(volume)
+            .is_some_and(|m| m.role != MirrorRole::Primary)
+    }
+
+    /// All, by name.
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<Mirror>> {
+        self.after("")
+    }
+
+    /// Those whose names sort after `name`.
+    pub fn after(&self, name: &str) -> impl Iterator<Item = &Arc<Mirror>> {
+        let names = self.by_name.range::<str, _>((Excluded(name), Unbounded));
+        names.filter_map(|(_, id)| self.get(*id))
+    }
+
+    pub(super) fn insert(&mut self, mirror: Mirror) {
+        self.remove(mirror.id);
+        self.by_name.insert(mirror.name.clone(), mirror.id);
+        self.by_volume
+            .extend(mirror.volumes.iter().map(|v| (*v, mirror.id)));
+        self.by_id.insert(mirror.id, Arc::new(mirror));
+    }
+
+    fn remove(&mut self, id: MirrorId) {
+        if let Some(mirror) = self.by_id.remove(&id) {
+            self.by_name.remove(&mirror.name);
+            for volume in &mirror.volumes {
+                self.by_volume.remove(volume);
+            }
+        }
+    }
+}
+
+fn no_such_mirror(name: impl std::fmt::Display) -> Refusal {
+    Refusal::not_found(format!(
+        "mirror {name} does not exist; see `ashlar mirror status`"
+    ))
+}
+
+impl State {
+    /// The mirrors.
+    pub fn mirrors(&self) -> &Mirrors {
+        &self.mirrors
+    }
+
+    /// A copy of a mirror.
+    ///
+    /// # Errors
+    /// If it does not exist.
+    pub fn require_mirror(&self, id: MirrorId) -> Result<Mirror, Refusal> {
+        let found = self.mirrors.get(id).ok_or_else(|| no_such_mirror(id))?;
+        Ok(Mirror::clone(found))
+    }
+
+    /// M13. Below the feature level there is no record for it.
+    pub(super) fn retire_epoch(&mut self, epoch: Epoch) {
+        if self.level().0 >= LEVEL {
+            self.mirrors.retired = self.mirrors.retired.max(epoch);
+        }
+    }
+
+    pub(super) fn change_mirror(&mut self, id: MirrorId, change: &MirrorChange) -> Response {
+        match change {
+            MirrorChange::Enable(new) => self.enable_mirror(id, new),
+            MirrorChange::Adopt(new) => self.adopt_mirror(id, new),
+            MirrorChange::AddVolume(create, limits) => self.add_standby_volume(id, create, *limits),
+            MirrorChange::Configure(settings) => self.configure_mirror(id, *settings),
+            MirrorChange::Demote => self.demote_mirror(id),
+            MirrorChange::Promote { force } => self.promote_mirror(id, *force),
+            MirrorChange::Resync => self.resync_mirror(id),
+            MirrorChange::Disable { delete_volumes } => self.disable_mirror(id, *delete_volumes),
+            MirrorChange::Observe(peer) => self.observe_peer(id, peer.as_ref()),
+            MirrorChange::Begin {
+                owner,
+                attempt,
+                point,
+                now_unix_ms,
+            } => self.begin_attempt(id, *owner, *attempt, point.as_ref(), *now_unix_ms),
+            MirrorChange::Checkpoint {
+                owner,
+                position,
+                bytes,
+            } => self.checkpoint(id, *owner, *position, *bytes),
+        }?;
+        Ok(Answer::Done)
+    }
+}

@@ -1,0 +1,118 @@
+//! Keeps one schedule for each class schedule that volumes have as a label
+//! (docs/internals/backup.md, J10).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ashlar_proto::backup_request::DEFAULT_REPOSITORY;
+use ashlar_proto::class_schedule::{BACKUP_LABEL, ClassSchedule, LABELS, LEVEL};
+use ashlar_proto::rpc::metadata as pb;
+
+use crate::consensus::fault::Fault;
+use crate::consensus::role::leads;
+use crate::context::Context;
+use crate::model::{Schedule, State, Target, validate};
+use crate::rpc::schedules::{create_schedule, delete_schedule};
+
+/// Pause between rounds.
+const PERIOD: Duration = Duration::from_secs(5);
+
+/// Runs for the life of the member.
+pub(crate) async fn run(cx: Arc<Context>) {
+    let mut role = cx.consensus.watch_role();
+    let mut last_refusal = String::new();
+    while leads(&mut role).await {
+        let (missing, unused) = plan(&cx.consensus.state());
+        // After a failure, the next round retries.
+        for name in unused {
+            let request = pb::DeleteScheduleRequest {
+                request_id: Vec::new(),
+                name,
+            };
+            let _ = delete_schedule(&cx, request).await;
+        }
+        let mut refusal = String::new();
+        for request in missing {
+            if let Err(Fault::Status(status)) = create_schedule(&cx, request).await {
+                status.message().clone_into(&mut refusal);
+            }
+        }
+        if !refusal.is_empty() && refusal != last_refusal {
+            tracing::error!("cannot create the schedule of a StorageClass: {refusal}");
+        }
+        last_refusal = refusal;
+        tokio::select! {
+            () = tokio::time::sleep(PERIOD) => {}
+            _ = role.changed() => {}
+        }
+    }
+}
+
+/// The schedules to create, and the names of those to delete.
+fn plan(state: &State) -> (Vec<pb::CreateScheduleRequest>, Vec<String>) {
+    let mut wanted = BTreeMap::new();
+    let volumes = state
+        .volumes()
+        .filter(|v| !v.hidden && !state.mirrors().is_standby(v.id));
+    for volume in volumes.filter(|_| state.level().0 >= LEVEL) {
+        for label in LABELS {
+            if let Some(value) = volume.labels.get(label) {
+                wanted.insert(name(label, value), (label, value));
+            }
+        }
+    }
+    let mut unused = Vec::new();
+    for schedule in state.schedules().iter().filter(|s| is_of_class(s)) {
+        let has_snapshots = || state.snapshots().iter().any(|s| schedule.took(s));
+        if wanted.remove(&schedule.name).is_none() && !has_snapshots() {
+            unused.push(schedule.name.clone());
+        }
+    }
+    wanted.retain(|name, _| state.schedules().get(name).is_none());
+    let missing = wanted.into_iter().filter_map(|(name, (label, value))| {
+        let schedule = ClassSchedule::parse(value)?;
+        let backup_url = if label == BACKUP_LABEL {
+            DEFAULT_REPOSITORY
+        } else {
+            ""
+        };
+        Some(pb::CreateScheduleRequest {
+            name,
+            cron: schedule.cron.to_owned(),
+            labels: [(label.to_owned(), value.clone())].into(),
+            keep: schedule.keep,
+            backup_url: backup_url.to_owned(),
+            ..pb::CreateScheduleRequest::default()
+        })
+    });
+    (missing.collect(), unused)
+}
+
+/// Backup retention goes by this name, so it must not change between releases.
+fn name(label: &str, value: &str) -> String {
+    let kind = if label == BACKUP_LABEL {
+        "backup"
+    } else {
+        "snapshot"
+    };
+    let namespace = ClassSchedule::parse(value).map_or("", |s| s.namespace);
+    let hash = crc32c::crc32c(value.as_bytes());
+    // Snapshot names append a time and a volume name.
+    let short: String = namespace.chars().take(32).collect();
+    match validate::name("namespace", &short) {
+        Ok(()) => format!("class-{kind}-{short}-{hash:08x}"),
+        Err(_) => format!("class-{kind}-{hash:08x}"),
+    }
+}
+
+/// Whether this reconciler created a schedule.
+pub(super) fn is_of_class(schedule: &Schedule) -> bool {
+    let Target::Labels(labels) = &schedule.target else {
+        return false;
+    };
+    let mut own = labels
+        .iter()
+        .filter(|(label, _)| LABELS.contains(&label.as_str()));
+    own.any(|(label, value)| name(label, value) == schedule.name)
+}
