@@ -22,6 +22,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .skip_debug(hidden)
         .compile_fds(descriptors)?;
+    let addons = ["identity", "reclaimspace", "replication"]
+        .map(|name| format!("../proto/addons/{name}.proto"));
+    let addons = protox::compile(addons, ["../proto/addons"])?;
+    std::fs::write(out.join("addons-descriptors.bin"), addons.encode_to_vec())?;
+    tonic_prost_build::configure().compile_fds(addons)?;
     println!("cargo::rerun-if-changed=../proto");
     Ok(())
 }

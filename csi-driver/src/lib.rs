@@ -5,6 +5,7 @@
 //! | Module | Job |
 //! |---|---|
 //! | [`server`] | The CSI socket, service assembly and shutdown |
+//! | [`addons`] | The replication and reclaim-space services of csi-addons |
 //! | [`controller`] | The Controller, GroupController and SnapshotMetadata services |
 //! | [`rwx`], [`failover`] | RWX file systems; pod failover from lost nodes |
 //! | [`node`] | The Node service |
@@ -17,6 +18,7 @@
 //! cluster, attachments in nbd-client, and mounts in the kernel. So it may restart at any time, and
 //! two controllers may overlap.
 
+pub mod addons;
 pub mod clients;
 mod compat;
 pub mod controller;

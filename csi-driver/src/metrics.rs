@@ -175,10 +175,11 @@ where
     }
 }
 
-/// The method of a path, if it is one of CSI.
+/// The method of a path, if it is one of CSI or csi-addons.
 fn method(path: &str) -> String {
-    let called = path
-        .strip_prefix("/csi.v1.")
+    let called = ["/csi.v1.", "/identity.", "/reclaimspace.", "/replication."]
+        .iter()
+        .find_map(|package| path.strip_prefix(package))
         .and_then(|rest| rest.split_once('/'));
     match called {
         Some((_, method)) if crate::rpc::is_method(method) => method.to_owned(),

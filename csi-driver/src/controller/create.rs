@@ -8,10 +8,12 @@ use std::time::{Duration, Instant};
 
 use ashlar_platform::os::random::request_id;
 use ashlar_platform::telemetry;
+use ashlar_proto::ids::SnapshotId;
 use ashlar_proto::placement::Placement;
 use ashlar_proto::rpc::metadata as pb;
 use tonic::{Code, Status};
 
+use super::backups::Backup;
 use super::source::Source;
 use super::{ControllerService, csi_volume};
 use crate::clients::metadata::Metadata;
@@ -38,7 +40,10 @@ struct Wish {
     /// Of the VolumeAttributesClass; they overrule those of the StorageClass.
     attributes: Attributes,
     near: Option<String>,
+    /// What to clone.
     source: Option<Source>,
+    /// What to restore instead.
+    backup: Option<Backup>,
 }
 
 impl Wish {
@@ -89,6 +94,9 @@ impl Wish {
                 ),
             ));
         }
+        let content = request.volume_content_source.as_ref();
+        let backup = Backup::of_request(content);
+        parameters.origin.extend(backup.map(Backup::label));
         Ok(Self {
             csi_name: csi_name.to_owned(),
             name: volume_id::volume_name(csi_name),
@@ -97,7 +105,8 @@ impl Wish {
             parameters,
             attributes,
             near,
-            source: Source::parse(request.volume_content_source.as_ref())?,
+            source: Source::parse(content.filter(|_| backup.is_none()))?,
+            backup,
         })
     }
 
@@ -158,7 +167,7 @@ impl Wish {
             || ours.clone().any(|(k, v)| labels.get(k) != Some(v))
         {
             return differs(
-                "file system, mkfsOptions, blockSize, frontend, encryption, shareServer or shareSecret",
+                "file system, mkfsOptions, blockSize, frontend, encryption, shareServer, shareSecret, schedule or backup",
             );
         }
         Ok(volume)
@@ -192,13 +201,45 @@ impl Wish {
             let doing = format!("delete partially created volume {}", self.csi_name);
             discard(metadata, &doing, volume.volume_id).await?;
         }
-        outcome
+        match self.backup {
+            Some(backup) => self.restore(metadata, backup, outcome?).await,
+            None => outcome,
+        }
+    }
+
+    /// Has a worker fill a new volume. A failed restore deletes it.
+    async fn restore(
+        &self,
+        metadata: &Metadata,
+        backup: Backup,
+        volume: pb::Volume,
+    ) -> Result<pb::Volume> {
+        if !is_restoring(&volume) {
+            return Ok(volume);
+        }
+        let restored = backup
+            .run(metadata, pb::BackupAction::Restore, &volume.volume_id)
+            .await;
+        let volume = metadata
+            .require(&volume_id::format(&volume.volume_id))
+            .await?;
+        match restored {
+            // Only the end of a restore clears that state, whatever a worker reports.
+            _ if !is_restoring(&volume) => Ok(volume),
+            Ok(_) => Err(Error::Busy(format!("volume {}", self.csi_name))),
+            Err(error) if error.is_pending() => Err(error),
+            Err(error) => {
+                let doing = format!("delete partially restored volume {}", self.csi_name);
+                discard(metadata, &doing, volume.volume_id).await?;
+                Err(error)
+            }
+        }
     }
 
     /// The volume that there is, or else a new one.
     async fn find_or_make(&self, metadata: &Metadata) -> Result<pb::Volume> {
         // What an existing copy was made from may be gone. An empty volume is simply asked for: metadata know whether it is there.
-        if self.source.is_some()
+        if (self.source.is_some() || self.backup.is_some())
             && let Some(volume) = metadata.volume_named(&self.name).await?
             && !self.is_half_made(&volume)
         {
@@ -288,12 +329,17 @@ impl Wish {
     /// Has the volume made; metadata answer with the one that there is, if it is exactly so.
     async fn make(&self, metadata: &Metadata) -> Result<pb::Volume> {
         let least = validate::volume_bytes_min(&self.capabilities, &self.parameters);
-        let size_bytes = match self.source {
-            Some(source) => source.choose(metadata, &self.range, least).await?,
-            None => self.range.choose(least)?,
+        let encrypted = self.parameters.encryption.is_some();
+        let size_bytes = match (self.source, self.backup) {
+            (Some(source), _) => source.choose(metadata, &self.range, least).await?,
+            (None, Some(backup)) => {
+                backup
+                    .choose(metadata, &self.range, least, encrypted)
+                    .await?
+            }
+            (None, None) => self.range.choose(least)?,
         };
         if let Some(source) = self.source {
-            let encrypted = self.parameters.encryption.is_some();
             source.check_encryption(metadata, encrypted).await?;
             return Box::pin(self.make_clone(metadata, size_bytes)).await;
         }
@@ -341,7 +387,7 @@ impl Wish {
             preferred_node: self.near.clone().unwrap_or_default(),
             // A clone starts on its source's disks. A local replica follows the pod later.
             require_preferred_node: placement == Placement::Local && self.source.is_none(),
-            restore: false,
+            restore: self.backup.is_some(),
             must_be_new: false,
         };
         let doing = format!("create volume {}", self.csi_name);
@@ -367,6 +413,13 @@ fn awaits_added_replicas(clone: &pb::Volume) -> bool {
     let is_short =
         |g: &pb::Group| g.replicas.iter().filter(counts).count() < clone.min_replicas as usize;
     clone.groups.iter().any(is_short)
+}
+
+fn is_restoring(volume: &pb::Volume) -> bool {
+    volume
+        .reverting
+        .as_ref()
+        .is_some_and(|to| to.snapshot_id == SnapshotId::NIL.0)
 }
 
 fn unknown_pool(pool: &str, pools: &[pb::Pool]) -> Error {
@@ -568,7 +621,7 @@ mod tests {
     #[test]
     fn a_copy_for_another_pool_is_made_when_it_is_on_its_way_there() {
         let mut request = request(&[("pool", "fast")]);
-        let source = Source::Snapshot(ashlar_proto::ids::SnapshotId([7; 16]));
+        let source = Source::Snapshot(SnapshotId([7; 16]));
         request.volume_content_source = Some(source.message());
         let wish = Wish::parse(&request).unwrap();
         let mut copy = pb::Volume {
@@ -595,7 +648,7 @@ mod tests {
     #[test]
     fn only_a_copy_that_was_never_used_and_is_not_as_wished_for_is_taken_back() {
         let mut request = request(&[("pool", "default")]);
-        let source = Source::Snapshot(ashlar_proto::ids::SnapshotId([7; 16]));
+        let source = Source::Snapshot(SnapshotId([7; 16]));
         request.volume_content_source = Some(source.message());
         let wide = ("replicas".to_owned(), "5".to_owned());
         request.mutable_parameters = HashMap::from([wide]);

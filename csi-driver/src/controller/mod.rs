@@ -3,6 +3,7 @@
 //! Invariants: the controller holds no state, and nothing depends on there being one of it: two that overlap are
 //! kept apart by metadata (names, publications, request ids). The locks and the last inventory only spare work.
 
+mod backups;
 mod capacity;
 mod create;
 mod expand;
@@ -87,7 +88,7 @@ fn csi_volume(volume: &pb::Volume) -> rpc::Volume {
         capacity_bytes: validate::signed(volume.size_bytes),
         volume_id: volume_id::format(&volume.volume_id),
         volume_context: context_of_labels(&volume.labels),
-        content_source: source::Source::of(volume).map(source::Source::message),
+        content_source: source::content_source(volume),
         accessible_topology: Vec::new(),
     }
 }

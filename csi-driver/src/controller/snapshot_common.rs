@@ -51,7 +51,7 @@ pub fn labels(csi_name: &str, map: &HashMap<String, String>) -> Result<HashMap<S
         if !METADATA_KEYS.contains(&key.as_str()) {
             return Err(Error::invalid(
                 field(),
-                "unknown parameter; accepted: none (a VolumeSnapshotClass of Ashlar has no parameters)",
+                "unknown parameter; accepted: type (snapshot or backup), in a VolumeSnapshotClass only",
             ));
         }
         if value.len() > LABEL_BYTES_MAX {
@@ -113,6 +113,23 @@ impl Metadata {
         }
     }
 
+    /// Whether a complete snapshot has this name.
+    pub async fn has_snapshot(&self, name: &str) -> Result<bool> {
+        let request = pb::GetSnapshotRequest {
+            name: name.to_owned(),
+            snapshot_id: Vec::new(),
+        };
+        match self
+            .ask("find the snapshot", request, async |mut c, q| {
+                c.get_snapshot(q).await
+            })
+            .await
+        {
+            Err(error) if error.code() == tonic::Code::NotFound => Ok(false),
+            found => found.map(|snapshot| is_ready(&snapshot)),
+        }
+    }
+
     /// Takes snapshots at one point in time.
     pub async fn take_snapshots(
         &self,
@@ -151,7 +168,7 @@ mod tests {
     use tonic::Code;
 
     #[test]
-    fn a_snapshot_class_has_no_parameters() {
+    fn unknown_class_parameters_are_refused() {
         let map = |key: &str, value: &str| HashMap::from([(key.to_owned(), value.to_owned())]);
         assert_eq!(labels("s", &HashMap::new()).unwrap()[NAME_LABEL], "s");
         let told = labels("s", &map(METADATA_KEYS[0], "mine")).unwrap();

@@ -1,12 +1,14 @@
-//! What a volume is made from: a snapshot or another volume (CSI: VolumeContentSource).
+//! What a volume is made from: a snapshot, a backup or another volume (CSI: VolumeContentSource).
 //!
 //! Invariants: a source that is not there is NOT_FOUND; a size below the source's is OUT_OF_RANGE; a volume that was made from
 //! something else is not what was asked for, also when the source is gone.
 
+use ashlar_proto::backup_request::SOURCE_LABEL;
 use ashlar_proto::ids::{SnapshotId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
 use pb::create_volume_request::Source as Asked;
 
+use super::backups::Backup;
 use crate::clients::metadata::Metadata;
 use crate::controller::snapshot_common;
 use crate::error::{Error, Result};
@@ -101,19 +103,7 @@ impl Source {
             Some(id) => metadata.volume(id).await?,
             None => None,
         };
-        match volume.map(|v| is_encrypted(&v.labels)) {
-            Some(true) if !encrypted => Err(Error::invalid(
-                "parameters[encryption]",
-                "the source is encrypted, so its clones are too: use a StorageClass with \
-                 encryption: luks2 and the same secret",
-            )),
-            Some(false) if encrypted => Err(Error::invalid(
-                "parameters[encryption]",
-                "the source is not encrypted, and a clone shares its data: use a StorageClass \
-                 without encryption, or copy the files to a new volume",
-            )),
-            _ => Ok(()),
-        }
+        check_encryption(volume.map(|v| is_encrypted(&v.labels)), encrypted)
     }
 
     /// The size of a volume that is made from this; `min` as for an empty one.
@@ -135,19 +125,88 @@ impl Source {
                     .size_bytes
             }
         };
-        let range = Range {
-            required: Some(range.required.unwrap_or(size)),
-            limit: range.limit,
-        };
-        let chosen = range.choose(min.min(size))?;
-        if chosen < size {
-            return Err(Error::OutOfRange(format!(
-                "capacity_range: {chosen} bytes is less than the source's {size} bytes; \
-                 request at least that size"
-            )));
-        }
-        Ok(chosen)
+        size_for(size, range, min)
     }
+}
+
+impl Backup {
+    /// The backup that a request names as its source, if any.
+    pub(super) fn of_request(source: Option<&rpc::VolumeContentSource>) -> Option<Self> {
+        match source?.r#type.as_ref()? {
+            Type::Snapshot(snapshot) => Self::parse(&snapshot.snapshot_id),
+            Type::Volume(_) => None,
+        }
+    }
+
+    /// The label of a volume that is restored from it.
+    pub(super) fn label(self) -> (String, String) {
+        (SOURCE_LABEL.to_owned(), self.0.to_string())
+    }
+
+    /// The size of such a volume. Also checks that it is encrypted if and only if the original was.
+    pub(super) async fn choose(
+        self,
+        metadata: &Metadata,
+        range: &Range,
+        min: u64,
+        encrypted: bool,
+    ) -> Result<u64> {
+        let absent = || {
+            Error::NotFound(format!(
+                "{} is not in the default repository",
+                self.handle()
+            ))
+        };
+        let found = self.find(metadata).await?.ok_or_else(absent)?;
+        check_encryption(Some(found.encrypted_volume), encrypted)?;
+        size_for(found.size_bytes, range, min)
+    }
+}
+
+/// The source of a volume, as CSI writes it.
+pub(super) fn content_source(volume: &pb::Volume) -> Option<rpc::VolumeContentSource> {
+    let backup = volume
+        .labels
+        .get(SOURCE_LABEL)
+        .and_then(|id| snapshot_common::parse(id));
+    let Some(id) = backup else {
+        return Source::of(volume).map(Source::message);
+    };
+    let snapshot_id = Backup(id).handle();
+    Some(rpc::VolumeContentSource {
+        r#type: Some(Type::Snapshot(SnapshotSource { snapshot_id })),
+    })
+}
+
+fn check_encryption(source: Option<bool>, encrypted: bool) -> Result<()> {
+    match source {
+        Some(true) if !encrypted => Err(Error::invalid(
+            "parameters[encryption]",
+            "the source is encrypted, so its clones are too: use a StorageClass with \
+                 encryption: luks2 and the same secret",
+        )),
+        Some(false) if encrypted => Err(Error::invalid(
+            "parameters[encryption]",
+            "the source is not encrypted, and a clone shares its data: use a StorageClass \
+                 without encryption, or copy the files to a new volume",
+        )),
+        _ => Ok(()),
+    }
+}
+
+fn size_for(size: u64, range: &Range, min: u64) -> Result<u64> {
+    let range = Range {
+        required: Some(range.required.unwrap_or(size)),
+        limit: range.limit,
+    };
+    let chosen = range.choose(min.min(size))?;
+    if chosen < size {
+        return Err(Error::OutOfRange(format!(
+            "capacity_range: {chosen} bytes is less than the source's {size} bytes; \
+                 request at least that size"
+        )));
+    }
+    Ok(chosen)
 }
 
 #[cfg(test)]

@@ -197,6 +197,19 @@ pub async fn grow(fs: FsType, device: &Path, mounted_at: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Discards the free space of a mounted file system.
+pub async fn trim(mounted_at: &Path) -> Result<()> {
+    const TIMEOUT: Duration = Duration::from_secs(3600);
+    let finished = run("fstrim", &[&mounted_at.to_string_lossy()], TIMEOUT).await?;
+    match finished.code {
+        Some(0) => Ok(()),
+        _ if finished.stderr.contains("not supported") => Err(Error::Precondition(
+            "the volume does not accept discards; an encrypted one needs encryptionDiscard in its StorageClass".to_owned(),
+        )),
+        _ => Err(finished.failure("fstrim").into()),
+    }
+}
+
 /// With `noinit_itable` the kernel zeroes the new inode tables during the resize. With `init_itable`
 /// it leaves them to a background thread, which `noinit_itable` then stops.
 async fn grow_ext4(device: &Path, mounted_at: &Path) -> Result<()> {

@@ -11,6 +11,7 @@ mod held;
 mod info;
 mod publish;
 mod read_only;
+mod reclaim;
 mod rwx;
 mod stage;
 mod stats;

@@ -11,8 +11,8 @@ use std::fmt;
 
 use crate::error::{Error, Result};
 use crate::params::attributes_class::{self, Attributes};
-use crate::params::labels;
 use crate::params::validate::is_domain_name;
+use crate::params::{labels, schedules};
 
 /// Space that encryption reserves at the start of a volume.
 pub const LUKS_HEADER_BYTES: u64 = 4 << 20;
@@ -175,7 +175,7 @@ pub struct Parameters {
     pub share_server: Option<ShareServer>,
     /// The secret with the keys for that server, in the driver's namespace, if the volume is encrypted.
     pub share_secret: Option<String>,
-    /// Names of the claim and the volume in Kubernetes, and labels of the class: for people.
+    /// Names of the claim and the volume in Kubernetes, and the labels and schedules of the class.
     pub origin: BTreeMap<String, String>,
 }
 
@@ -188,6 +188,7 @@ impl Parameters {
             parameters.set(key, value)?;
         }
         parameters.attributes.check(FIELD)?;
+        parameters.origin.extend(schedules::labels(map)?);
         let mut of_encryption = [ENCRYPTION_DISCARD, SHARE_SECRET].into_iter();
         if parameters.encryption.is_none()
             && let Some(key) = of_encryption.find(|key| map.contains_key(*key))
@@ -271,12 +272,13 @@ impl Parameters {
                 }
                 self.origin.insert(key.to_owned(), value.to_owned());
             }
-            key if names_secret(key) => {}
+            key if names_secret(key) || schedules::is_key(key) => {}
             unknown => {
                 return Err(Error::invalid(
                     format!("{FIELD}[{}]", shown(unknown)),
                     format!(
-                        "unknown parameter; accepted: {ACCEPTED}, {}",
+                        "unknown parameter; accepted: {ACCEPTED}, {}, {}",
+                        schedules::ACCEPTED,
                         attributes_class::ACCEPTED
                     ),
                 ));

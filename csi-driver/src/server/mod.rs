@@ -16,6 +16,8 @@ use tonic::transport::Server;
 
 use self::listener::{ListenError, connections, listen};
 use self::shutdown::Cut;
+use crate::addons::AddonsIdentity;
+use crate::addons::replication::ReplicationService;
 use crate::clients::metadata::{BadAddress, Metadata};
 use crate::clients::node_attach::Attacher;
 use crate::controller::ControllerService;
@@ -26,6 +28,9 @@ use crate::identity::IdentityService;
 use crate::kubernetes::{Account, AccountError};
 use crate::metrics::{self, CountLayer};
 use crate::node::{NodeOptions, NodeService};
+use crate::rpc::addons::identity::identity_server::IdentityServer as AddonsIdentityServer;
+use crate::rpc::addons::reclaimspace::reclaim_space_node_server::ReclaimSpaceNodeServer;
+use crate::rpc::addons::replication::controller_server::ControllerServer as ReplicationServer;
 use crate::rpc::controller_server::ControllerServer;
 use crate::rpc::group_controller_server::GroupControllerServer;
 use crate::rpc::identity_server::IdentityServer;
@@ -151,6 +156,14 @@ pub async fn serve(
         None => None,
         Some(config) => Some(node(config, metadata.clone())?),
     };
+    let replication = options
+        .controller
+        .then(|| ReplicationService(metadata.clone()));
+    let addons = AddonsIdentity {
+        name: options.driver_name.clone(),
+        controller: options.controller,
+        node: node.is_some(),
+    };
     let listener = listen(&options.socket).await?;
     if let Some(shares) = shares {
         tokio::spawn(shares.keep());
@@ -185,6 +198,9 @@ pub async fn serve(
                 GroupControllerServer::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX)
             }))
             .add_optional_service(snapshot_metadata.map(SnapshotMetadataServer::new))
+            .add_service(AddonsIdentityServer::new(addons))
+            .add_optional_service(replication.map(ReplicationServer::new))
+            .add_optional_service(node.clone().map(ReclaimSpaceNodeServer::new))
             .add_optional_service(node.map(|service| {
                 NodeServer::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX)
             }));
