@@ -4,6 +4,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use ashlar_tests::e2e::times;
+use ashlar_tests::sim::mirror::{self, Mistake};
 use ashlar_tests::sim::run::{self, Options, World};
 use ashlar_tests::sim::seeds::{self, Summary};
 
@@ -207,4 +208,45 @@ fn the_same_seed_gives_the_same_history() {
         assert_eq!(digest(seed), digest(seed), "seed {seed}");
     }
     assert_ne!(digest(1), digest(2));
+}
+
+#[test]
+fn mirrors_change_roles_among_faults() {
+    let (mut runs, mut failed) = (Vec::new(), Vec::new());
+    for seed in 0..fixed() / 2 {
+        match std::panic::catch_unwind(|| mirror::run(seed, None)) {
+            Ok(counts) => runs.push(counts),
+            Err(_) => failed.push(seed),
+        }
+    }
+    assert!(failed.is_empty(), "these mirror seeds failed: {failed:?}");
+    let totals = runs.iter().fold([0; 7], |totals, c| {
+        let counts = [
+            c.transfers,
+            c.resumptions,
+            c.promotions,
+            c.rollbacks,
+            c.splits,
+            c.resyncs,
+            c.damages,
+        ];
+        std::array::from_fn(|i| totals[i] + counts[i])
+    });
+    println!("{totals:?}");
+    assert!(
+        totals.iter().all(|total| *total > fixed() / 20),
+        "too little happens: {totals:?}"
+    );
+}
+
+#[test]
+fn the_mirror_oracle_detects_a_faulty_worker() {
+    for mistake in [
+        Mistake::CheckpointWithoutFlush,
+        Mistake::KeepAbandonedTransfer,
+        Mistake::PromoteWithoutRollback,
+    ] {
+        let fails = |seed| std::panic::catch_unwind(|| mirror::run(seed, Some(mistake))).is_err();
+        assert!((0..1000).any(fails), "{mistake:?}");
+    }
 }

@@ -9,6 +9,8 @@ use std::process::ExitCode;
 use ashlar_proto::rpc::share as pb;
 use ashlar_proto::rpc::share::share_client::ShareClient;
 use clap::{Args, Parser, Subcommand};
+use csi_driver::rpc::addons::reclaimspace::NodeReclaimSpaceRequest;
+use csi_driver::rpc::addons::reclaimspace::reclaim_space_node_client::ReclaimSpaceNodeClient;
 use csi_driver::rpc::controller_client::ControllerClient;
 use csi_driver::rpc::node_client::NodeClient;
 use csi_driver::rpc::volume_capability::access_mode::Mode;
@@ -113,6 +115,10 @@ enum Command {
     },
     /// Prints `UNIT total used available` lines.
     Stats(Use),
+    /// NodeReclaimSpace of csi-addons.
+    Reclaim {
+        volume: String,
+    },
     /// Prints the nodes that a volume is published to.
     Nodes {
         volume: String,
@@ -221,6 +227,7 @@ impl Use {
 struct Clients {
     controller: ControllerClient<Channel>,
     node: NodeClient<Channel>,
+    reclaim: ReclaimSpaceNodeClient<Channel>,
 }
 
 type Result2<T> = Result<T, Status>;
@@ -402,6 +409,13 @@ impl Clients {
             Command::Detach(used) => self.detach(&used).await?,
             Command::Expand { r#use, size } => return self.expand(&r#use, size).await,
             Command::Stats(used) => return self.stats(&used).await,
+            Command::Reclaim { volume } => {
+                let request = NodeReclaimSpaceRequest {
+                    volume_id: volume,
+                    ..Default::default()
+                };
+                self.reclaim.node_reclaim_space(request).await?;
+            }
             Command::Nodes { volume } => {
                 let request = rpc::ControllerGetVolumeRequest { volume_id: volume };
                 let found = self.controller.controller_get_volume(request).await?;
@@ -430,6 +444,7 @@ async fn main() -> ExitCode {
     let channel = endpoint.connect_lazy();
     let mut clients = Clients {
         controller: ControllerClient::new(channel.clone()),
+        reclaim: ReclaimSpaceNodeClient::new(channel.clone()),
         node: NodeClient::new(channel),
     };
     match clients.run(arguments.command).await {

@@ -78,7 +78,7 @@ impl ClusterSpec {
 
 /// Ports that no other cluster of tests takes, as it would when one of them is free because its process was killed.
 struct Ports {
-    first: String,
+    first: u16,
     _lock: File,
 }
 
@@ -100,10 +100,7 @@ impl Ports {
             lock.try_lock().ok()?;
             let mut ports = first..first + Self::COUNT;
             let are_free = ports.all(|port| TcpListener::bind((address, port)).is_ok());
-            are_free.then(|| Self {
-                first: first.to_string(),
-                _lock: lock,
-            })
+            are_free.then(|| Self { first, _lock: lock })
         });
         taken.expect("free ports")
     }
@@ -114,7 +111,7 @@ pub struct Cluster {
     dir: TempDir,
     spec: ClusterSpec,
     /// Not in a network namespace of its own.
-    _ports: Option<Ports>,
+    ports: Option<Ports>,
     _watchdog: Watchdog,
 }
 
@@ -129,13 +126,13 @@ impl Cluster {
             .tempdir()
             .expect("temp dir");
         let ports = (spec.namespace.is_none()).then(|| Ports::take(spec.address));
-        let first_port = ports.as_ref().map(|ports| ports.first.clone());
+        let first_port = ports.as_ref().map(|ports| ports.first.to_string());
         let state = dir.path().join("dev").display().to_string();
         let down = ["--dir", &state, "dev", "down", "--purge"];
         let cluster = Self {
             dir,
             spec,
-            _ports: ports,
+            ports,
             _watchdog: Watchdog::arm(binary("ashlar"), &down),
         };
         let replace_after = cluster.spec.replace_after.map(|s| s.to_string());
@@ -187,6 +184,13 @@ impl Cluster {
     /// The directory of the cluster's state, disks and logs.
     pub fn dir(&self) -> PathBuf {
         self.dir.path().join("dev")
+    }
+
+    /// A port that is reserved for the test, unless the cluster is in a namespace.
+    pub fn spare_port(&self) -> Option<u16> {
+        self.ports
+            .as_ref()
+            .map(|ports| ports.first + Ports::COUNT - 1)
     }
 
     /// A path for a test's own files.

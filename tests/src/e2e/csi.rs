@@ -46,7 +46,11 @@ impl Driver {
         Self::launch(cluster, name, &["--mode", "controller"])
     }
 
-    fn launch(cluster: &Cluster, name: &str, args: &[&str]) -> Self {
+    /// Starts `csi-driver` with any arguments, and waits until its socket is there.
+    ///
+    /// # Panics
+    /// If it does not come up within a minute.
+    pub fn launch(cluster: &Cluster, name: &str, args: &[&str]) -> Self {
         let socket = cluster.scratch(&format!("{name}.sock"));
         let log = cluster.scratch(&format!("{name}.log"));
         let file = std::fs::File::create(&log).expect("log");
@@ -85,7 +89,11 @@ impl Driver {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    fn channel(&self) -> Channel {
+    /// A connection, for a client of any service.
+    ///
+    /// # Panics
+    /// If the socket's path is no URI.
+    pub fn channel(&self) -> Channel {
         Endpoint::from_shared(format!("unix://{}", self.socket.display()))
             .expect("a path")
             .connect_lazy()

@@ -15,6 +15,7 @@ pub mod history;
 pub mod leader;
 pub mod memory_store;
 pub mod metadata;
+pub mod mirror;
 pub mod node;
 pub mod oracle;
 mod panics;

@@ -6,6 +6,7 @@ mod backup;
 mod csi;
 mod data;
 mod kernel;
+mod mirror;
 mod monitoring;
 mod operations;
 mod repair;

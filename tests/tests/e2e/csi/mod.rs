@@ -1,5 +1,6 @@
 //! The CSI driver and pod failover.
 
+mod backups;
 mod claims;
 mod controller;
 pub mod node;

@@ -414,7 +414,7 @@ fn fstrim_of_a_mounted_file_system_frees_space_on_every_disk_unless_a_snapshot_h
         let trim = format!("rm {target}/f; sync; fstrim {target}");
         node.ok(&write);
         cluster.wait_used_mib(100, most);
-        node.ok(&trim);
+        node.ok(&format!("rm {target}/f; csi reclaim {volume}"));
         cluster.wait_used_mib(0, rest);
         node.ok(&write);
         cluster.ok(&["snapshot", "create", fs, "--name", fs]);

@@ -344,6 +344,8 @@ fn a_browser_shows_it_and_makes_no_markup_of_users_texts() {
     let schedule = "schedule create leap --volume data --keep 1 --backup-to file:///backups --cron";
     let schedule: Vec<_> = schedule.split(' ').chain(["0 3 29 2 *"]).collect();
     cluster.ok(&schedule);
+    cluster.wait_feature_level();
+    cluster.ok(&["mirror", "enable", "offsite", "--volume", "logs"]);
     let address = free_address();
     let _member = follower_with_dashboard(&cluster, &address, &[]);
     assert_eq!(view(&address, "snapshots?filter=data")["total"], 1);
@@ -365,6 +367,8 @@ fn a_browser_shows_it_and_makes_no_markup_of_users_texts() {
         ("audit", "CreateVolume"),
         ("snapshots", "monday"),
         ("schedules", "file:///backups"),
+        ("backups", "Backups in the default repository"),
+        ("mirrors", "no mirror worker is running"),
     ] {
         let url = format!("http://{address}/#{name}");
         let page = chromium(&cluster, &["--dump-dom", &url]);

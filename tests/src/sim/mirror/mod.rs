@@ -1,0 +1,296 @@
+//! Two clusters that mirror two volumes, under random role changes and faults.
+//!
+//! The metadata state machines and the reports between them are the real ones. Blocks are values,
+//! because the main simulator covers snapshots and fencing on disks.
+
+mod job;
+mod oracle;
+mod site;
+
+use ashlar_platform::sim::Rng;
+use ashlar_proto::ids::ClientId;
+use ashlar_proto::rpc::metadata::MirrorState;
+use metadata_raft::model::Operation;
+use metadata_raft::model::mirror::{MirrorChange, MirrorRole, MirrorSettings, NewMirror};
+use metadata_raft::rpc::mirror::convert;
+
+use self::job::{Job, Scene};
+use self::oracle::Oracle;
+use self::site::{BLOCKS, Site, VOLUMES};
+
+const EVENTS: usize = 1500;
+/// Rounds without faults in which the clusters must converge.
+const ROUNDS: usize = 12;
+const JOBS_MAX: usize = 3;
+const APPLICATION: ClientId = ClientId([0xaa; 16]);
+
+/// A worker's bug, which the oracle must detect.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Mistake {
+    /// A checkpoint covers unflushed writes.
+    CheckpointWithoutFlush,
+    /// A transfer of another point begins on top of an unfinished one.
+    KeepAbandonedTransfer,
+    /// A forced promotion exposes an unfinished transfer.
+    PromoteWithoutRollback,
+}
+
+/// How often things happened.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Counts {
+    /// Incremental transfers that completed.
+    pub transfers: u64,
+    /// Jobs that continued from another's checkpoint.
+    pub resumptions: u64,
+    /// Standbys that became primary.
+    pub promotions: u64,
+    /// Those that had to roll back first.
+    pub rollbacks: u64,
+    /// Split brains that a cluster detected.
+    pub splits: u64,
+    /// Resyncs that completed.
+    pub resyncs: u64,
+    /// Forced replica promotions.
+    pub damages: u64,
+}
+
+struct World {
+    rng: Rng,
+    mistake: Option<Mistake>,
+    sites: [Site; 2],
+    jobs: [Vec<Job>; 2],
+    /// Commands to each cluster that may arrive late, or again.
+    late: [Vec<MirrorChange>; 2],
+    oracle: Oracle,
+    now_unix_ms: u64,
+}
+
+/// Runs one seed. A third of the seeds never use force, and another third also damage replicas.
+/// Half of them reorder the reports between the clusters.
+///
+/// # Panics
+/// If a rule is violated, or the clusters do not converge after the faults stop.
+pub fn run(seed: u64, mistake: Option<Mistake>) -> Counts {
+    let mut world = World {
+        rng: Rng::new(seed),
+        mistake,
+        sites: [Site::new(), Site::new()],
+        jobs: Default::default(),
+        late: Default::default(),
+        oracle: Oracle::default(),
+        now_unix_ms: 1_000_000,
+    };
+    world.oracle.is_reordered = seed.is_multiple_of(2);
+    let new = NewMirror {
+        name: "mirror".to_owned(),
+        volumes: VOLUMES.into(),
+        settings: MirrorSettings {
+            interval_seconds: 1,
+            bytes_per_second: 0,
+        },
+        now_unix_ms: world.now_unix_ms,
+    };
+    for index in 0..VOLUMES.len() {
+        world.sites[0].must(Operation::CreateVolume(Site::new_volume(index)));
+    }
+    assert!(world.sites[0].change(MirrorChange::Enable(new.clone())));
+    assert!(world.sites[1].change(MirrorChange::Adopt(new)));
+    for _ in 0..EVENTS {
+        world.event(!seed.is_multiple_of(3), seed % 3 == 2);
+        world.oracle.check(&world.sites);
+    }
+    world.converge();
+    world.oracle.counts
+}
+
+impl World {
+    fn event(&mut self, may_force: bool, may_damage: bool) {
+        self.now_unix_ms += self.rng.below(100);
+        let side = self.rng.index(2);
+        let (volume, is_rare) = (self.rng.index(VOLUMES.len()), self.rng.chance(1, 5));
+        match self.rng.below(100) {
+            0..50 => {
+                // The first job is the slow one, which newer ones overtake.
+                let count = self.jobs[side].len();
+                let job = if is_rare { 0 } else { count.saturating_sub(1) };
+                self.advance(side, job);
+            }
+            50..58 if is_rare || self.jobs[side].is_empty() => self.start_job(side),
+            58..68 => self.report(side, is_rare && self.oracle.is_reordered),
+            68..80 => self.write(side, volume),
+            80..84 => self.sites[side].maintain(),
+            84..87 => self.deliver_late(side),
+            87..89 => {
+                if let Some(mut job) = self.jobs[side].pop() {
+                    job.crash(&mut self.sites[side], &mut self.rng);
+                }
+            }
+            89 => assert_eq!(self.sites[side].change_leader(), Ok(())),
+            90..92 => self.demote(side),
+            92..96 => self.promote(side, may_force && is_rare),
+            96..99 => drop(self.sites[side].change(MirrorChange::Resync)),
+            99 if may_damage && is_rare => {
+                self.oracle.counts.damages += u64::from(self.sites[side].damage(volume))
+            }
+            _ => {}
+        }
+    }
+
+    /// The second cluster's clock is a minute ahead.
+    fn clock(&self, side: usize) -> u64 {
+        self.now_unix_ms + 60_000 * side as u64
+    }
+
+    fn start_job(&mut self, side: usize) {
+        let site = &self.sites[side];
+        if self.jobs[side].len() < JOBS_MAX
+            && let Some(mirror) = site.mirror()
+            && let Some(step) = site.state.mirror_step(&mirror, self.clock(side))
+        {
+            self.jobs[side].push(Job::new(step, &mirror, &mut self.rng));
+        }
+    }
+
+    fn advance(&mut self, side: usize, index: usize) {
+        let now_unix_ms = self.clock(side);
+        let Some(job) = self.jobs[side].get_mut(index) else {
+            return;
+        };
+        let [first, second] = &mut self.sites;
+        let (site, peer) = if side == 0 {
+            (first, second)
+        } else {
+            (second, first)
+        };
+        let mut scene = Scene {
+            site,
+            peer,
+            rng: &mut self.rng,
+            now_unix_ms,
+            mistake: self.mistake,
+            sent: &mut self.late[side],
+        };
+        if !job.advance(&mut scene) {
+            self.oracle.counts.resumptions += u64::from(self.jobs[side].remove(index).has_resumed);
+        }
+    }
+
+    fn report(&mut self, side: usize, is_delayed: bool) {
+        let peer = &self.sites[1 - side];
+        let summary = peer
+            .mirror()
+            .map(|m| convert::message(&peer.state, &m, 0).summary());
+        let observe =
+            MirrorChange::Observe(summary.map(|s| convert::peer(&s).expect("a valid report")));
+        match is_delayed {
+            true => self.late[side].push(observe),
+            false => assert!(self.sites[side].change(observe)),
+        }
+    }
+
+    fn deliver_late(&mut self, side: usize) {
+        if !self.late[side].is_empty() {
+            let index = self.rng.index(self.late[side].len());
+            self.sites[side].change(self.late[side].swap_remove(index));
+        }
+    }
+
+    /// The application writes or trims a block wherever it is let in.
+    fn write(&mut self, side: usize, volume: usize) {
+        let site = &mut self.sites[side];
+        if site.admits(volume, APPLICATION) || site.open(volume, APPLICATION, Operation::OpenVolume)
+        {
+            assert_eq!(
+                site.role(),
+                Some(MirrorRole::Primary),
+                "a client wrote to a standby"
+            );
+            let value = if self.rng.chance(1, 3) {
+                0
+            } else {
+                self.rng.next_u64() >> 1
+            };
+            site.heads[volume][self.rng.index(BLOCKS)] = value;
+            self.oracle.written = site.heads;
+        }
+    }
+
+    /// The operator does not always stop the application first.
+    fn demote(&mut self, side: usize) {
+        for volume in 0..VOLUMES.len() {
+            if !self.rng.chance(1, 8) {
+                self.sites[side].stop(volume, APPLICATION);
+            }
+        }
+        self.sites[side].change(MirrorChange::Demote);
+    }
+
+    fn promote(&mut self, side: usize, may_force: bool) {
+        let site = &mut self.sites[side];
+        if !site.change(MirrorChange::Promote { force: false }) && may_force {
+            self.oracle.is_forced |= site.change(MirrorChange::Promote { force: true });
+        }
+    }
+
+    /// Lets the workers finish, without faults.
+    fn settle(&mut self) {
+        for side in (0..2 * ROUNDS).map(|turn| turn % 2) {
+            self.now_unix_ms += 1000;
+            self.sites[side].maintain();
+            self.report(side, false);
+            self.start_job(side);
+            while !self.jobs[side].is_empty() {
+                self.oracle.check(&self.sites);
+                self.advance(side, 0);
+            }
+            self.oracle.check(&self.sites);
+        }
+    }
+
+    /// The operator follows the runbook, after which the standby must have the primary's content.
+    fn converge(&mut self) {
+        self.settle();
+        let is_primary = |site: &Site| site.role() == Some(MirrorRole::Primary);
+        let is_disturbed = self.oracle.is_forced || self.oracle.counts.damages > 0;
+        for (side, force) in [(0, false), (1, false), (0, is_disturbed), (1, is_disturbed)] {
+            if !self.sites.iter().any(is_primary) {
+                self.promote(side, force);
+                self.oracle.check(&self.sites);
+                self.settle();
+            }
+        }
+        let primary = self.sites.iter().position(is_primary).unwrap_or_else(|| {
+            panic!(
+                "neither can be promoted: {:?}",
+                self.sites.each_ref().map(Site::mirror)
+            )
+        });
+        let standby = 1 - primary;
+        let state = |site: &Site| site.mirror().map(|m| m.state());
+        if is_primary(&self.sites[standby]) {
+            assert_eq!(
+                self.sites.each_ref().map(state),
+                [Some(MirrorState::SplitBrain); 2]
+            );
+            (0..VOLUMES.len()).for_each(|volume| self.sites[standby].stop(volume, APPLICATION));
+            assert!(self.sites[standby].change(MirrorChange::Demote));
+            self.settle();
+        }
+        if state(&self.sites[standby]) == Some(MirrorState::SplitBrain) {
+            assert!(self.sites[standby].change(MirrorChange::Resync));
+        }
+        self.write(primary, 0);
+        self.settle();
+        assert_eq!(
+            self.sites.each_ref().map(state),
+            [Some(MirrorState::Mirroring); 2]
+        );
+        assert_eq!(self.sites[standby].heads, self.sites[primary].heads);
+        for site in &self.sites {
+            assert!(
+                site.mirror().is_some_and(|m| m.points.len() <= 3),
+                "old points were kept"
+            );
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! Crashes and a full disk during a transfer.
+
+use std::time::Instant;
+
+use ashlar_tests::e2e::{Export, NbdClient};
+
+use super::image::{Image, MIB};
+use super::site::{Site, pair, small};
+
+const SIZE_MIB: usize = 48;
+/// A whole transfer takes 96 seconds at this rate.
+const RATE: u64 = 512 << 10;
+
+/// Returns the standby's point, and newer content that only the primary has.
+fn diverge(a: &Site, b: &Site, before_writing: impl FnOnce()) -> (Image, Image) {
+    let (mut old, mut new) = (Image::empty(SIZE_MIB), Image::empty(SIZE_MIB));
+    a.ok(&format!("volume create data --size {SIZE_MIB}MiB"));
+    old.fill(&a.cluster, "data", 1);
+    a.ok("mirror enable data --interval 1h");
+    b.wait_state("mirroring");
+    before_writing();
+    new.fill(&a.cluster, "data", 2);
+    b.take_received_bytes();
+    (old, new)
+}
+
+/// Waits for a checkpoint beyond `bytes`, and returns it.
+fn progress(standby: &Site, bytes: u64) -> u64 {
+    let mirror = standby.wait("a checkpoint", |m| {
+        m["transfer_bytes"].as_u64() > Some(bytes)
+    });
+    mirror["transfer_bytes"].as_u64().unwrap()
+}
+
+fn check_point(standby: &Site, image: &Image) {
+    let snapshots = standby.snapshots("data");
+    assert_eq!(snapshots.len(), 1, "{snapshots:?}");
+    image.check_snapshot(&standby.cluster, &snapshots[0]);
+}
+
+#[test]
+fn a_transfer_resumes_after_either_cluster_is_killed() {
+    let [mut a, mut b] = pair(&small());
+    let (old, new) = diverge(&a, &b, || {});
+    let began = Instant::now();
+    a.ok(&format!(
+        "mirror enable data --interval 1s --rate-limit {RATE}"
+    ));
+    let mut bytes = progress(&b, 4 << 20);
+    assert!(
+        began.elapsed().as_secs() + 1 >= bytes / RATE,
+        "the rate limit was exceeded"
+    );
+
+    b.kill();
+    b.restart();
+    b.kill_worker();
+    check_point(&b, &old);
+    b.start_worker(&[]);
+    bytes = progress(&b, bytes);
+
+    a.kill();
+    b.wait_problem("cannot read from the peer");
+    check_point(&b, &old);
+    b.take_received_bytes();
+    a.restart();
+    a.ok("mirror enable data --rate-limit 0");
+    b.catch_up();
+    let rest = b.take_received_bytes();
+    assert!(
+        rest + bytes < ((SIZE_MIB + 1) * MIB) as u64,
+        "{rest} bytes followed a checkpoint at {bytes}"
+    );
+    b.ok("mirror drill data");
+    new.check(&b.cluster, "data-drill");
+}
+
+#[test]
+fn a_forced_promotion_during_a_transfer_rolls_back_to_the_last_point() {
+    let [mut a, b] = pair(&small());
+    let (old, _) = diverge(&a, &b, || {});
+    let point = b.json("mirror status data")["recovery_point_unix_ms"].take();
+    a.ok(&format!(
+        "mirror enable data --interval 1s --rate-limit {RATE}"
+    ));
+    progress(&b, 0);
+    a.kill();
+    b.refused("mirror disable data", "incomplete transfer");
+    assert_eq!(
+        b.json("mirror promote data --force")["recovery_point_unix_ms"],
+        point
+    );
+    old.check(&b.cluster, "data");
+}
+
+#[test]
+fn a_full_standby_keeps_its_last_point_and_continues_when_there_is_space() {
+    let [a, b] = pair(&small());
+    let (old, new) = diverge(&a, &b, || {
+        b.ok("pool update default --overprovision 400");
+        b.ok("volume create filler --size 256MiB");
+        let export = Export::start(&b.cluster, "filler");
+        let mut nbd = NbdClient::connect_unix(export.socket(), "filler").unwrap();
+        let written =
+            (0..256).take_while(|mib| nbd.write_with(mib << 20, &vec![1; MIB], true).is_ok());
+        assert!(written.count() < 256);
+        nbd.trim(0, 16 << 20).unwrap();
+        export.stop();
+    });
+    a.ok("mirror enable data --interval 1s");
+    a.wait_problem("no space left");
+    check_point(&b, &old);
+    b.ok("volume delete filler --yes");
+    b.catch_up();
+    b.ok("mirror drill data");
+    new.check(&b.cluster, "data-drill");
+}

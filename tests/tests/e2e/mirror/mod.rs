@@ -1,0 +1,12 @@
+//! Mirroring between two clusters of real processes.
+#![expect(clippy::unwrap_used, reason = "tests")]
+
+mod addons;
+mod image;
+mod interruptions;
+mod memory;
+mod postgres;
+mod relay;
+mod roles;
+mod security;
+mod site;
