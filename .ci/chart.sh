@@ -72,6 +72,7 @@ cp -r $chart "$out/reused"
 cp $chart/ci/released-values.yaml "$out/reused/values.yaml"
 helm template ashlar "$out/reused" --namespace ashlar-system --kube-version $version --is-upgrade \
     --set 'backups.enabled=true,certificates.enabled=false,csi.shares.enabled=true,networkPolicies.enabled=true,networkPolicies.nodeCIDRs={10.0.0.0/8}' \
+    --set 'mirroring.enabled=true,mirroring.peer=peer:7430,mirroring.linkSecretName=link,csiAddons.enabled=true' \
     >"$out/reused.yaml" || fail "helm upgrade --reuse-values"
 ok "helm template, with the defaults of the last release"
 helm show values $chart | python3 -c 'import sys, yaml; yaml.safe_load(sys.stdin)'
@@ -142,6 +143,11 @@ refused "needs metrics.enabled" --set metrics.enabled=false,metrics.serviceMonit
 refused "prometheusRule.enabled needs metrics.enabled" --set metrics.enabled=false,metrics.prometheusRule.enabled=true
 refused "needs snapshots.enabled" --set snapshotMetadata.enabled=true
 refused "groups.enabled needs snapshots.enabled" --set snapshots.groups.enabled=true
+refused "mirroring needs peer" --set mirroring.enabled=true
+refused "peer" --set mirroring.peer=https://example.com
+refused "needs backups.enabled" --set backups.repository=s3://bucket
+refused "repositoryKey needs" --set backups.repositoryKey=key
+refused "needs backups.repository" --set 'storageClasses[0].name=x,storageClasses[0].parameters.backupSchedule=@daily'
 refused "tlsSecretName" --set snapshotMetadata.enabled=true,snapshots.enabled=true
 refused "only one class" --values $chart/ci/full-values.yaml --set storageClasses[1].default=true,storageClasses[1].name=x,storageClasses[1].parameters.pool=a --set storageClasses[0].default=true,storageClasses[0].name=y,storageClasses[0].parameters.pool=a
 ok "misspelt keys ($(wc -l <"$out/objects") objects) and wrong values are refused, with the reason"

@@ -24,7 +24,8 @@ def check_rbac(document):
     for rule in document["rules"]:
         words = rule["apiGroups"] + rule["resources"] + rule["verbs"]
         require("*" not in words, f"{name}: a wildcard")
-        require("secrets" not in rule["resources"], f"{name}: may read secrets")
+        # The Secret of csi-addons has its Role's name, and is empty.
+        require("secrets" not in rule["resources"] or rule.get("resourceNames") == [name], f"{name}: may read secrets")
         require(not {"escalate", "bind", "impersonate"} & set(rule["verbs"]), f"{name}: may widen its own rights")
 
 

@@ -26,6 +26,8 @@ def flags(name, tag):
     """Flags of an image, without dashes."""
     if name in BY_HAND:
         return BY_HAND[name]
+    if name == "k8s-sidecar":
+        return go_flags("github.com/csi-addons/kubernetes-csi-addons", tag, "sidecar/main.go") | {"v"}
     path = MODULES[name]
     go_mod = files(path, tag, "go.mod")["go.mod"]
     library = "github.com/kubernetes-csi/csi-lib-utils"

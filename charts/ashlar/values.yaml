@@ -62,8 +62,8 @@ certificates:
     # Renew this long before expiry.
     renewBefore: 720h
   # For source `existing`: a Secret per role, with ca.crt, tls.crt and tls.key. Without `backup`, the backup worker uses
-  # the admin certificate.
-  existingSecrets: { metadata: "", node: "", client: "", controller: "", admin: "", backup: "" }
+  # the admin certificate. `mirror` is needed only for mirroring.
+  existingSecrets: { metadata: "", node: "", client: "", controller: "", admin: "", backup: "", mirror: "" }
   # Host directory with per-node certificates in `node/` and `client/`, from `ashlar certs issue`. If empty, all nodes
   # share a certificate, and a compromised node can impersonate the others.
   hostDirectory: ""
@@ -410,16 +410,26 @@ snapshots:
     # Make it the default class.
     default: false
 
-# The backup worker, which runs schedules with `--backup-to`. See docs/volumes/schedules.md.
+# The backup worker, which runs scheduled backups and those of VolumeSnapshots. See docs/volumes/kubernetes-backups.md.
 backups:
   # Deploy the worker. Its pod needs io_uring, and so runs without a seccomp profile.
   enabled: false
   # Secret with the S3 and proxy variables that docs/volumes/backup-restore.md lists, and repository keys. It is
   # mounted at /etc/ashlar/backup for `--key-file`. A PEM ca.crt in it is trusted for S3, in addition to public CAs.
   secretName: ""
+  # The default repository, such as `s3://bucket/ashlar`, for VolumeSnapshots and the `backupSchedule` of a class.
+  repository: ""
+  # Entry of the Secret with that repository's encryption key. Empty for an unencrypted repository.
+  repositoryKey: ""
+  # A VolumeSnapshotClass that backs up to that repository. Requires `snapshots.enabled`.
+  snapshotClass:
+    # Name of the class.
+    name: ashlar-backup
+    # With `Delete`, deleting a VolumeSnapshot or its namespace deletes the backup.
+    deletionPolicy: Retain
   # Number of worker pods.
   replicas: 1
-  # Schedules that each worker runs at once.
+  # Schedules and requests that each worker runs at once.
   concurrency: 2
   # A second container with the admin certificate, for manual backups, restores and snapshot reverts. It also runs
   # schedules during an upgrade, while older daemons reject the backup role.
@@ -436,6 +446,52 @@ backups:
   tolerations: []
   # Pod annotations. Those of `metadata` if empty.
   podAnnotations: {}
+
+# Asynchronous mirroring to and from a second cluster. See docs/volumes/mirroring.md.
+mirroring:
+  # Deploy the mirror worker. Its pod needs io_uring, and so runs without a seccomp profile.
+  enabled: false
+  # HOST:PORT of the other cluster's mirror Service.
+  peer: ""
+  # Secret with ca.crt, tls.crt and tls.key of the link, from a CA that both clusters use for nothing else.
+  linkSecretName: ""
+  # Pool of standby volumes. If empty, the only pool, or the one that is named as in the peer.
+  pool: ""
+  # Transfers at once, in each direction.
+  concurrency: 4
+  # The Service that the peer connects to.
+  service:
+    # `LoadBalancer`, `NodePort` or `ClusterIP`.
+    type: LoadBalancer
+    # Service port.
+    port: 7430
+    # Annotations, for example to request an internal load balancer.
+    annotations: {}
+  # Resource requests and limits.
+  resources:
+    requests:
+      cpu: 100m
+      memory: 256Mi
+    limits:
+      memory: 1Gi
+  # Node selector.
+  nodeSelector: {}
+  # Affinity.
+  affinity: {}
+  # Tolerations.
+  tolerations: []
+  # Pod annotations.
+  podAnnotations: {}
+
+# VolumeReplications and ReclaimSpaceJobs. They require the CRDs and controller of csi-addons. See
+# docs/volumes/csi-addons.md.
+csiAddons:
+  # Run the csi-addons sidecar beside the CSI controller and node service.
+  enabled: false
+  # Image of the sidecar.
+  image: quay.io/csiaddons/k8s-sidecar:v0.13.0
+  # Port of the sidecar. On nodes it is a host port if `csi.shares.enabled` is set.
+  port: 9507
 
 # Changed block tracking for backup applications. Requires `snapshots.enabled` and the SnapshotMetadataService CRD
 # (v1beta1).

@@ -75,6 +75,8 @@ storageClasses:
       blockSize: 4096
       frontend: ublk
       placement: spread
+      backupSchedule: 0 3 * * *
+      backupKeep: 14
   - name: local
     parameters: { pool: fast, replicas: 2, placement: local, shareServer: kernel, labels: "team=web,claim=${pvc.namespace}/${pvc.name}", readIops: 2000000, writeIops: none, writeBandwidth: 100Mi, burstSeconds: 5 }
   - name: encrypted
@@ -85,7 +87,9 @@ storageClasses:
     encryption: { secretName: vault }
 encryption: { vault: { audience: vault, address: "https://vault.vault:8200", caCert: "-----BEGIN CERTIFICATE-----", port: 8200 } }
 snapshots: { enabled: true, default: true, deletionPolicy: Retain, groups: { enabled: true, className: ashlar-groups } }
-backups: { enabled: true, secretName: backups }
+backups: { enabled: true, secretName: backups, repository: "s3://bucket/ashlar", repositoryKey: key }
+mirroring: { enabled: true, peer: "mirror.example.com:7430", linkSecretName: link, pool: fast, service: { annotations: { example.com/a: b } } }
+csiAddons: { enabled: true }
 snapshotMetadata: { enabled: true, tlsSecretName: snapshot-metadata, caCert: "-----BEGIN CERTIFICATE-----", audience: backup, port: 443 }
 upgrade: { force: true }
 uninstall: { force: true }

@@ -141,6 +141,19 @@ securityContext:
     type: RuntimeDefault
 {{- end -}}
 
+{{/* What a sidecar of the CSI node service runs with. The sockets are root's. */}}
+{{- define "ashlar.nodeSidecar" -}}
+securityContext:
+  runAsUser: 0
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities:
+    drop: [ALL]
+  seccompProfile:
+    type: RuntimeDefault
+  {{- include "ashlar.seLinux" . | nindent 2 }}
+{{- end -}}
+
 {{/* For unprivileged containers that use host paths, which SELinux denies to the default type. */}}
 {{- define "ashlar.seLinux" -}}
 {{- with .Values.seLinuxOptions -}}

@@ -53,6 +53,9 @@ spec:
             - worker
             - --log=$(ASHLAR_LOG)
             - --concurrency={{ dig "concurrency" 2 $b }}
+            {{- with $b.repositoryKey }}
+            - --repository-key-file=/etc/ashlar/backup/{{ . }}
+            {{- end }}
             {{- if eq $container "toolbox" }}
             - --fallback
           resources:
@@ -83,6 +86,10 @@ spec:
           {{- include "ashlar.restricted" $ | replace "RuntimeDefault" "Unconfined" | nindent 10 }}
           env:
             {{- include "ashlar.env.metadata" $ | nindent 12 }}
+            {{- with $b.repository }}
+            - name: ASHLAR_BACKUP_REPOSITORY
+              value: {{ . | quote }}
+            {{- end }}
             {{- if $b.secretName }}
             {{- range $variable := list "AWS_ENDPOINT_URL" "AWS_REGION" "AWS_ACCESS_KEY_ID" "AWS_SECRET_ACCESS_KEY" "AWS_SESSION_TOKEN" "AWS_ENDPOINT_URL_STS" "HTTPS_PROXY" "HTTP_PROXY" "NO_PROXY" }}
             - name: {{ $variable }}

@@ -2,6 +2,7 @@
 {{- $c := .Values.certificates }}
 {{- $roles := list "metadata" "node" "client" "controller" "admin" }}
 {{- if .Values.backups.enabled }}{{ $roles = append $roles "backup" }}{{ end }}
+{{- if (.Values.mirroring).enabled }}{{ $roles = append $roles "mirror" }}{{ end }}
 {{- if and $c.enabled (eq $c.source "helm") }}
 {{- $there := lookup "v1" "Secret" .Release.Namespace (printf "%s-ca" $name) }}
 {{- $ca := "" }}

@@ -193,6 +193,13 @@ spec:
               mountPath: /certificates
               readOnly: true
         {{- end }}
+        {{- if (.Values.csiAddons).enabled }}
+        {{- include "ashlar.addonsSidecar" . | nindent 8 }}
+          {{- include "ashlar.restricted" . | nindent 10 }}
+          volumeMounts:
+            - name: socket
+              mountPath: /csi
+        {{- end }}
         - name: livenessprobe
           image: {{ include "ashlar.sidecarImage" (list . "livenessprobe") }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}

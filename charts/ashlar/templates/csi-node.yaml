@@ -113,16 +113,7 @@ spec:
             - --csi-address=/csi/csi.sock
             - --kubelet-registration-path={{ $plugin }}/csi.sock
             - --v={{ $c.sidecars.verbosity }}
-          securityContext:
-            # The sockets are root's.
-            runAsUser: 0
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: [ALL]
-            seccompProfile:
-              type: RuntimeDefault
-            {{- include "ashlar.seLinux" . | nindent 12 }}
+          {{- include "ashlar.nodeSidecar" . | nindent 10 }}
           resources:
             {{- toYaml $c.sidecars.resources | nindent 12 }}
           volumeMounts:
@@ -138,21 +129,34 @@ spec:
             - --health-port={{ $healthPort }}
             - --probe-timeout=4s
             - --v={{ $c.sidecars.verbosity }}
-          securityContext:
-            runAsUser: 0
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: [ALL]
-            seccompProfile:
-              type: RuntimeDefault
-            {{- include "ashlar.seLinux" . | nindent 12 }}
+          {{- include "ashlar.nodeSidecar" . | nindent 10 }}
           resources:
             {{- toYaml $c.sidecars.resources | nindent 12 }}
           volumeMounts:
             - name: plugin
               mountPath: /csi
+        {{- if (.Values.csiAddons).enabled }}
+        {{- include "ashlar.addonsSidecar" . | nindent 8 }}
+          {{- include "ashlar.nodeSidecar" . | nindent 10 }}
+          volumeMounts:
+            - name: plugin
+              mountPath: /csi
+            - name: api-token
+              mountPath: /var/run/secrets/kubernetes.io/serviceaccount
+              readOnly: true
+        {{- end }}
       volumes:
+        {{- if (.Values.csiAddons).enabled }}
+        # Not automounted, because only the csi-addons sidecar needs it.
+        - name: api-token
+          projected:
+            defaultMode: 0400
+            sources:
+              - serviceAccountToken:
+                  path: token
+              - configMap:
+                  name: kube-root-ca.crt
+        {{- end }}
         - name: plugin
           hostPath:
             path: {{ $plugin }}

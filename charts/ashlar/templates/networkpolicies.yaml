@@ -76,6 +76,11 @@ spec:
     - ports:
         - port: 50051
     {{- end }}
+    {{- if and (ne $component "share-server") ($.Values.csiAddons).enabled }}
+    # The csi-addons controller, which also shows a token.
+    - ports:
+        - port: {{ include "ashlar.addonsPort" $ }}
+    {{- end }}
   {{- end }}
   egress:
     - to:
@@ -102,13 +107,13 @@ spec:
     - ports:
         - port: {{ $.Values.encryption.vault.port }}
     {{- end }}
-    {{- if eq $component "csi-controller" }}
+    {{- if or (eq $component "csi-controller") (and (eq $component "csi-node") ($.Values.csiAddons).enabled) }}
     # The Kubernetes API, whose address differs from cluster to cluster.
     - ports:
         {{- range $.Values.networkPolicies.apiServerPorts | default (list 443 6443) }}
         - port: {{ . }}
         {{- end }}
-    {{- if $.Values.csi.shares.enabled }}
+    {{- if and (eq $component "csi-controller") $.Values.csi.shares.enabled }}
     - to:
         - podSelector:
             matchLabels:

@@ -1,4 +1,4 @@
-{{/* One ClusterRole and one Role per sidecar: what that sidecar asks the API for, no more. No sidecar reads
+{{/* One ClusterRole and one Role per sidecar: what that sidecar asks the API for, no more. None of these reads
      secrets: no parameter of this driver is one. */}}
 {{- $name := include "ashlar.fullname" . }}
 {{- $roles := list "provisioner" "attacher" "resizer" }}

@@ -1,5 +1,6 @@
 {{- $keys := dict "metadata" "metadata" "storage" "storage" "nbd-client" "nbdClient" "csi-node" "csiNode" "csi-controller" "csiController" "hooks" "hooks" }}
 {{- if eq (include "ashlar.backupAccount" .) "backup" }}{{ $_ := set $keys "backup" "backup" }}{{ end }}
+{{- if (.Values.mirroring).enabled }}{{ $_ := set $keys "mirror" "mirror" }}{{ end }}
 {{- range $component, $key := $keys }}
 ---
 apiVersion: v1
@@ -13,6 +14,6 @@ metadata:
   annotations:
     {{- toYaml . | nindent 4 }}
   {{- end }}
-# Only the pod of the CSI controller speaks to the Kubernetes API.
+# The pods that use the Kubernetes API ask for a token themselves.
 automountServiceAccountToken: false
 {{- end }}

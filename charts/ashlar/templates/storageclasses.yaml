@@ -48,6 +48,20 @@ metadata:
     snapshot.storage.kubernetes.io/is-default-class: {{ .Values.snapshots.default | quote }}
 driver: {{ .Values.csi.driverName }}
 deletionPolicy: {{ .Values.snapshots.deletionPolicy }}
+{{- if .Values.backups.repository }}
+{{- $class := .Values.backups.snapshotClass | default dict }}
+---
+apiVersion: snapshot.storage.k8s.io/v1
+kind: VolumeSnapshotClass
+metadata:
+  name: {{ $class.name | default "ashlar-backup" }}
+  labels:
+    {{- include "ashlar.labels" . | nindent 4 }}
+driver: {{ .Values.csi.driverName }}
+deletionPolicy: {{ $class.deletionPolicy | default "Retain" }}
+parameters:
+  type: backup
+{{- end }}
 {{- if .Values.snapshots.groups.enabled }}
 ---
 # The version that the sidecar watches: without it no snapshot would be taken at all, and so nothing is installed.

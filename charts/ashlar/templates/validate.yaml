@@ -25,10 +25,29 @@
 {{- fail "snapshotMetadata needs tlsSecretName (a secret of type kubernetes.io/tls) and caCert (its CA certificate)" }}
 {{- end }}
 {{- if and .Values.certificates.enabled (eq .Values.certificates.source "existing") }}
-{{- range $role, $secret := omit .Values.certificates.existingSecrets "backup" }}
+{{- range $role, $secret := omit .Values.certificates.existingSecrets "backup" "mirror" }}
 {{- if not $secret }}
 {{- fail (printf "certificates.existingSecrets.%s is needed with source existing: a secret with ca.crt, tls.crt and tls.key" $role) }}
 {{- end }}
+{{- end }}
+{{- end }}
+{{- if (.Values.mirroring).enabled }}
+{{- if not (and .Values.mirroring.peer .Values.mirroring.linkSecretName) }}
+{{- fail "mirroring needs peer (HOST:PORT of the other cluster's worker) and linkSecretName (a secret with ca.crt, tls.crt and tls.key)" }}
+{{- end }}
+{{- if and .Values.certificates.enabled (eq .Values.certificates.source "existing") (not .Values.certificates.existingSecrets.mirror) }}
+{{- fail "certificates.existingSecrets.mirror is needed with mirroring and source existing" }}
+{{- end }}
+{{- end }}
+{{- if and .Values.backups.repository (not .Values.backups.enabled) }}
+{{- fail "backups.repository needs backups.enabled" }}
+{{- end }}
+{{- if and .Values.backups.repositoryKey (not (and .Values.backups.repository .Values.backups.secretName)) }}
+{{- fail "backups.repositoryKey needs backups.repository and backups.secretName" }}
+{{- end }}
+{{- range .Values.storageClasses }}
+{{- if and (.parameters).backupSchedule (not $.Values.backups.repository) }}
+{{- fail (printf "the backupSchedule of class %s needs backups.repository" .name) }}
 {{- end }}
 {{- end }}
 {{- if and .Values.storage.dataTls (not .Values.certificates.enabled) }}
