@@ -200,7 +200,13 @@ pub async fn grow(fs: FsType, device: &Path, mounted_at: &Path) -> Result<()> {
 /// Discards the free space of a mounted file system.
 pub async fn trim(mounted_at: &Path) -> Result<()> {
     const TIMEOUT: Duration = Duration::from_secs(3600);
-    let finished = run("fstrim", &[&mounted_at.to_string_lossy()], TIMEOUT).await?;
+    let path = mounted_at.to_string_lossy();
+    // Blocks of deleted files count as free only after a journal commit.
+    let synced = run("sync", &["--file-system", &path], TIMEOUT).await?;
+    if synced.code != Some(0) {
+        return Err(synced.failure("sync").into());
+    }
+    let finished = run("fstrim", &[&path], TIMEOUT).await?;
     match finished.code {
         Some(0) => Ok(()),
         _ if finished.stderr.contains("not supported") => Err(Error::Precondition(
