@@ -113,7 +113,10 @@ kubernetes() {
     echo "$stamp" >"$made/.stamp"
 }
 case $wanted in
-*" kubernetes "*) kubernetes || failed kubernetes "a module of it" ;;
+*" kubernetes "*)
+    kubernetes || failed kubernetes "a module of it"
+    (cd tests/go/csi-addons && go build "$quick" -o "$directory/kubernetes/bin/" tool) || failed csi-addons "a module of it"
+    ;;
 esac
 case $wanted in
 *" vault "*) (cd tests/go/vault && go build -o "$directory/vault" .) || failed vault "a module of it" ;;

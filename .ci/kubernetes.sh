@@ -47,7 +47,11 @@ print(value)' $chart/values.yaml "$@"
     save localhost/ashlar-base:bookworm localhost/base:1 base
     snapshotter=$(value csi sidecars snapshotter image)
     release=${snapshotter#*:}
-    set -- localhost/pause:1=
+    addons=$(value csiAddons image)
+    go version -m "$tools/bin/sidecar" | grep -q "kubernetes-csi-addons[[:space:]]${addons#*:}[[:space:]]" ||
+        fail "the chart names $addons, and tests/go/csi-addons/go.mod another version"
+    set -- localhost/pause:1,docker.io/library/debian:bookworm-slim= "$addons=$tools/bin/sidecar" \
+        "quay.io/csiaddons/k8s-controller:${addons#*:}=$tools/bin/manager"
     for sidecar in provisioner attacher resizer snapshotter registrar livenessprobe snapshot-controller; do
         case $sidecar in
         snapshot-controller) image=snapshot-controller:$release ;;
@@ -96,5 +100,15 @@ print(value)' $chart/values.yaml "$@"
             cat "$prometheus/monitoring.coreos.com_$kind.yaml"
         done
     } >"$tools/objects.yaml"
+    # Upstream's image sets the user, and has another name for the program.
+    controller=$(module github.com/csi-addons/kubernetes-csi-addons@"${addons#*:}")/deploy/controller
+    {
+        sed -e 's|^\( *\)serviceAccountName:.*|&\n\1nodeName: node-3|' -e 's/runAsNonRoot: true/runAsUser: 65532/' \
+            -e 's|- /csi-addons-manager|- /manager|' "$controller/setup-controller.yaml"
+        echo ---
+        cat "$controller/crds.yaml"
+        echo ---
+        cat "$controller/rbac.yaml"
+    } >"$tools/csi-addons.yaml"
 } >&2
 echo "$tools"

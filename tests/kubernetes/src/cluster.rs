@@ -30,6 +30,7 @@ impl std::fmt::Display for Node {
 
 pub struct Cluster {
     tools: PathBuf,
+    programs: PathBuf,
     directory: PathBuf,
     /// The host's id of the cluster's PID 1.
     init: String,
@@ -39,7 +40,7 @@ pub struct Cluster {
 
 impl Cluster {
     /// Joins the cluster that runs in `directory`, or starts a new one there.
-    pub fn open(tools: &Path, directory: &Path) -> Self {
+    pub fn open(tools: &Path, programs: &Path, directory: &Path) -> Self {
         let tools = std::path::absolute(tools).unwrap();
         assert!(
             tools.join("kubernetes/objects.yaml").exists(),
@@ -64,6 +65,7 @@ impl Cluster {
         let init = std::fs::read_to_string(directory.join("init.pid")).unwrap();
         Self {
             tools,
+            programs: std::path::absolute(programs).unwrap(),
             directory,
             init: init.trim().to_owned(),
             owned,
@@ -87,22 +89,22 @@ impl Cluster {
         let mut command = Command::new("nsenter");
         command.args(["--target", &self.init, "--net"]);
         command.arg(built.unwrap_or_else(|| name.into()));
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        let path = [self.programs.clone(), self.prepared("bin")]
+            .into_iter()
+            .chain(std::env::split_paths(&path));
+        command.env("PATH", std::env::join_paths(path).unwrap());
         command.env("KUBECONFIG", self.path("admin.conf"));
         command.env("KUBECACHEDIR", self.path("cache"));
         command
     }
 
-    /// Runs `kubectl ashlar`, with the plugin of the release build.
+    /// Runs `kubectl ashlar`.
     pub fn plugin(&self, line: &str) -> String {
-        let own = std::env::current_exe().unwrap();
-        let release = own.parent().unwrap().with_file_name("release");
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        let path = [release, self.prepared("bin")]
-            .into_iter()
-            .chain(std::env::split_paths(&path));
-        let mut command = self.tool("kubectl");
-        command.env("PATH", std::env::join_paths(path).unwrap());
-        run(command.arg("ashlar").args(line.split_whitespace()))
+        run(self
+            .tool("kubectl")
+            .arg("ashlar")
+            .args(line.split_whitespace()))
     }
 
     /// kubectl in the namespace of the workloads.

@@ -5,8 +5,10 @@
 mod cluster;
 mod conformance;
 mod kubectl;
+mod manual;
 mod process;
 mod release;
+mod s3;
 mod scenarios;
 mod workload;
 
@@ -22,6 +24,9 @@ struct Arguments {
     /// Directory of .ci/install-go-tools.sh
     #[arg(long, default_value = "target/go-tools")]
     tools: PathBuf,
+    /// Directory of the binaries that the images were built from
+    #[arg(long, default_value = "target/release")]
+    programs: PathBuf,
     /// Directory for the cluster's state and logs
     #[arg(long, default_value = "target/kubernetes")]
     directory: PathBuf,
@@ -48,7 +53,7 @@ enum Command {
 
 fn main() {
     let arguments = Arguments::parse();
-    let cluster = Cluster::open(&arguments.tools, &arguments.directory);
+    let cluster = Cluster::open(&arguments.tools, &arguments.programs, &arguments.directory);
     match arguments.command {
         Command::Up => {
             println!("Run kubectl as: {:?}", cluster.tool("kubectl"));

@@ -5,7 +5,11 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, Node};
+use crate::kubectl::{Kubectl, name};
 use crate::process::wait_until;
+
+/// Arguments of `Kubectl::finish`.
+pub const ALL_READY: &str = "wait pods --all --for=condition=Ready";
 
 /// A claim for a file system of 1 GiB.
 pub fn claim(name: &str, class: &str, access_mode: &str) -> Value {
@@ -44,6 +48,18 @@ pub fn pod(name: &str, claim: &str) -> Value {
             ],
         },
     })
+}
+
+/// Creates a claim, and an idle pod of the same name.
+pub fn mount(kubectl: Kubectl<'_>, claim: &Value) {
+    let mut pod = pod(name(claim), name(claim));
+    if claim["spec"]["volumeMode"] == "Block" {
+        let container = &mut pod["spec"]["containers"][0];
+        container["volumeMounts"] = json!([]);
+        container["volumeDevices"] = json!([{ "name": "data", "devicePath": "/dev/data" }]);
+    }
+    kubectl.apply(claim);
+    kubectl.apply(&pod);
 }
 
 /// Restricts a pod to one node.

@@ -1,19 +1,14 @@
 //! The tasks of `docs/README.md`: every class, an upgrade under load, snapshots, clones,
 //! changes to a claim, imports, backups and the uninstall.
 
-use std::process::Stdio;
-
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::cluster::STORAGE_WORKER;
-use crate::kubectl::{Kubectl, name, text};
-use crate::process::{self, Background, wait_until};
+use crate::kubectl::{Kubectl, text};
+use crate::process::{self, wait_until};
 use crate::release::{Release, install_prerequisites};
-use crate::workload::{Writer, claim, pod};
-
-const S3_ADDRESS: &str = "10.77.0.1:9000";
-const S3_SECRET: &str = "a-secret-for-tests";
-const ALL_READY: &str = "wait pods --all --for=condition=Ready";
+use crate::s3;
+use crate::workload::{ALL_READY, Writer, claim, mount, pod};
 
 pub fn run(release: &Release<'_>) {
     let kubectl = release.cluster.kubectl();
@@ -47,18 +42,6 @@ pub fn uninstall(release: &Release<'_>) {
     process::run(&mut release.helm("uninstall"));
 }
 
-/// Creates a claim, and an idle pod of the same name.
-fn mount(kubectl: Kubectl<'_>, claim: &Value) {
-    let mut pod = pod(name(claim), name(claim));
-    if claim["spec"]["volumeMode"] == "Block" {
-        let container = &mut pod["spec"]["containers"][0];
-        container["volumeMounts"] = json!([]);
-        container["volumeDevices"] = json!([{ "name": "data", "devicePath": "/dev/data" }]);
-    }
-    kubectl.apply(claim);
-    kubectl.apply(&pod);
-}
-
 fn use_every_class(kubectl: Kubectl<'_>) {
     let single = claim("single", "ashlar-single", "ReadWriteOnce");
     let scratch = claim("scratch", "ashlar-scratch", "ReadWriteOncePod");
@@ -72,18 +55,7 @@ fn use_every_class(kubectl: Kubectl<'_>) {
 
 fn upgrade_with_everything_on(release: &Release<'_>) {
     install_prerequisites(release.cluster);
-    release.system.apply(&json!({
-        "apiVersion": "v1",
-        "kind": "Secret",
-        "metadata": { "name": "backups", "namespace": release.system.namespace },
-        "stringData": {
-            "AWS_ENDPOINT_URL": format!("http://{S3_ADDRESS}"),
-            "AWS_REGION": "us-east-1",
-            "AWS_ACCESS_KEY_ID": "ashlar",
-            "AWS_SECRET_ACCESS_KEY": S3_SECRET,
-            "key": "correct horse battery staple",
-        },
-    }));
+    s3::create_secret(release);
     release.upgrade(&[
         // Changes every pod.
         "logFormat=json",
@@ -184,14 +156,7 @@ fn import_a_volume(release: &Release<'_>) {
 
 fn back_up(release: &Release<'_>) {
     let cluster = release.cluster;
-    let (data, attributes) = (cluster.path("s3/data"), cluster.path("s3/attributes"));
-    std::fs::create_dir_all(data.join("bucket")).unwrap();
-    std::fs::create_dir_all(&attributes).unwrap();
-    let mut server = cluster.tool("versitygw");
-    server.args(["--port", S3_ADDRESS, "--access", "ashlar"]);
-    server.args(["--secret", S3_SECRET, "posix", "--sidecar"]);
-    server.arg(attributes).arg(data).stdout(Stdio::null());
-    let _server = Background(server.spawn().unwrap());
+    let _server = s3::serve(cluster);
     let claim = cluster.kubectl().get("pvc/first");
     let volume = text(&claim["spec"]["volumeName"]);
     let repository = "s3://bucket/ashlar --key-file=/etc/ashlar/backup/key";

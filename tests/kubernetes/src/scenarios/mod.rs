@@ -2,8 +2,11 @@
 //!
 //! Times are printed, never asserted.
 
+mod backups;
 mod features;
 mod many_nodes;
+mod mirroring;
+mod move_claim;
 mod pod_failover;
 mod rollout_gate;
 mod rwx_failover;
@@ -27,6 +30,9 @@ pub enum Scenario {
     RolloutGate,
     ManyNodes,
     Features,
+    MoveClaim,
+    Backups,
+    Mirroring,
     Uninstall,
 }
 
@@ -47,6 +53,9 @@ pub fn run(cluster: &Cluster, selected: &[Scenario]) {
             Scenario::RolloutGate => rollout_gate::run(&release),
             Scenario::ManyNodes => many_nodes::run(&release),
             Scenario::Features => features::run(&release),
+            Scenario::MoveClaim => move_claim::run(&release),
+            Scenario::Backups => backups::run(&release),
+            Scenario::Mirroring => mirroring::run(&release),
             Scenario::Uninstall => features::uninstall(&release),
         }
         println!("  passed in {:.0?}", start.elapsed());
