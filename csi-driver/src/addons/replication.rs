@@ -27,6 +27,7 @@ const WORKER_WAIT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Silence after which the peer counts as lost.
 const PEER_LOST_MS: u64 = 30_000;
+const ACCEPTED: &str = "schedulingInterval, rateLimit, mirroringMode (snapshot)";
 
 /// The service.
 #[derive(Clone, Debug)]
@@ -46,10 +47,16 @@ impl Parameters {
         for (key, value) in map.iter().collect::<BTreeMap<_, _>>() {
             let invalid = |why: String| Error::invalid(format!("parameters[{key}]"), why);
             match key.as_str() {
-                "schedulingInterval" => parameters.interval_seconds = Some(duration::seconds_at_least::<1>(value).map_err(invalid)?),
-                "rateLimit" => parameters.bytes_per_second = Some(Convention::Kubernetes.rate(value).map_err(invalid)?.bytes),
+                "schedulingInterval" => {
+                    parameters.interval_seconds =
+                        Some(duration::seconds_at_least::<1>(value).map_err(invalid)?)
+                }
+                "rateLimit" => {
+                    parameters.bytes_per_second =
+                        Some(Convention::Kubernetes.rate(value).map_err(invalid)?.bytes)
+                }
                 "mirroringMode" if value == "snapshot" => {}
-                _ => return Err(invalid("not supported; accepted: schedulingInterval, rateLimit, mirroringMode (snapshot)".to_owned())),
+                _ => return Err(invalid(format!("not supported; accepted: {ACCEPTED}"))),
             }
         }
         Ok(parameters)

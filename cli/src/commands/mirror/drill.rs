@@ -12,7 +12,7 @@ use crate::error::{CliError, Kind, Result};
 use crate::output;
 
 /// A new point can replace the one that is being cloned.
-const ATTEMPTS: u32 = 5;
+const ATTEMPTS: u32 = 20;
 
 /// The driver's labels that say how to use a volume's data. The others name its claim or schedules.
 const KEPT_LABELS: [&str; 7] = [

@@ -45,16 +45,16 @@ fn a_promotion_invites_force_only_once_the_peer_is_lost() {
         promote(0, false).unwrap();
     }
     b.catch_up();
-    let info = call!(
-        1,
-        get_volume_replication_info,
-        GetVolumeReplicationInfoRequest {}
-    )
-    .unwrap();
-    assert!(
-        info.status() == Status::Healthy && info.last_sync_time.is_some(),
-        "{info:?}"
-    );
+    wait_until("a healthy replication", LIMIT, || {
+        let info = call!(
+            1,
+            get_volume_replication_info,
+            GetVolumeReplicationInfoRequest {}
+        )
+        .unwrap();
+        info.last_sync_time
+            .filter(|_| info.status() == Status::Healthy)
+    });
     assert_eq!(promote(1, false), Err(Code::Aborted));
 
     a.kill_worker();

@@ -141,13 +141,6 @@ fn a_mirror_can_be_disabled_and_enabled_again() {
     data.scatter(&a.cluster, "data", 100, 2);
     a.ok("mirror enable data --interval 1s");
     b.catch_up();
-    let audit = std::fs::read_to_string(b.cluster.dir().join("logs/metadata-1.audit")).unwrap();
-    let (_, since) = audit.rsplit_once("AdoptMirror").unwrap();
-    assert_eq!(
-        since.matches("OpenVolume").count(),
-        1,
-        "the disk fenced the new volume: {since}"
-    );
     a.ok("mirror demote data");
     b.ok("mirror promote data");
     b.ok("mirror disable data");

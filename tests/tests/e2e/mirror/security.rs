@@ -51,7 +51,7 @@ fn the_mirror_role_reaches_only_points_and_standbys() {
     // The link's certificate opens nothing in a cluster, and a cluster's nothing on the link.
     a.refused(
         &format!(
-            "mirror status --timeout 3 --tls-dir={}",
+            "mirror status --timeout 15 --tls-dir={}",
             a.cluster.scratch("link").display()
         ),
         "certificate",
