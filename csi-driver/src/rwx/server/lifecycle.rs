@@ -242,6 +242,9 @@ impl Server {
             // Nothing of the volume is here, or it belongs to another server.
             return Ok(());
         }
+        // An interrupted start can leave a mount call or a killed e2fsck running, which hold the
+        // device. The mount may appear only after the first unmount.
+        let (is_starting, begun) = (matches!(phase, Phase::Starting), Instant::now());
         if let Phase::Serving(_, mounted) = phase
             && timeout(UNMOUNT_TIMEOUT, mounted.freezer.end())
                 .await
@@ -249,6 +252,17 @@ impl Server {
         {
             tracing::error!(volume = %self.volume, "cannot thaw the file system");
         }
+        loop {
+            let released = self.release().await;
+            let is_in_use = matches!(&released, Err(e) if e.code() == Code::FailedPrecondition);
+            if !(is_in_use && is_starting && begun.elapsed() < UNMOUNT_TIMEOUT) {
+                return released;
+            }
+        }
+    }
+
+    /// Unmounts and detaches the volume.
+    async fn release(&self) -> Result<()> {
         let path = self.mount_point();
         match timeout(UNMOUNT_TIMEOUT, unmount(&path)).await {
             Ok(unmounted) => unmounted?,

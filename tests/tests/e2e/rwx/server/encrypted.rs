@@ -92,10 +92,13 @@ pub(super) fn a_share_outlives_its_servers_and_opens_with_its_key_only(world: &m
     world.end(3, last);
     assert_clean(world, 3);
 
-    // Told to end as soon as the volume is open.
+    // Told to end as soon as the volume is open, while something like a killed e2fsck still holds it.
     let opening = world.launch(3, HOW);
     let script = "until grep -qs ashlar /sys/block/dm-*/dm/name && grep -qs '[1-9]' /sys/block/dm-*/size; do sleep 0.01; done\n\
-         kill $(pgrep -f 'share-server --volume' | head -1)";
+         server=$(pgrep -f 'share-server --volume' | head -1); kill -STOP $server\n\
+         held=/dev/$(grep -l ashlar /sys/block/dm-*/dm/name | cut -d / -f 4)\n\
+         if grep -q 'serving the RWX' /share/share.log; then held=/dev/null; fi\n\
+         { kill $server; kill -CONT $server; sleep 7; } <$held";
     world.ok(3, script);
     let (status, output) = world.node(3).attach.finish(opening, MINUTE);
     assert_eq!(status, 0, "{output}\n{}", world.share_log(3));
