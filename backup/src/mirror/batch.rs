@@ -7,7 +7,7 @@ use nbd_client::extents::Extent;
 use crate::failure::{Failure, FailureKind as Kind, Result};
 
 /// Plain data per batch.
-const DATA_BYTES_MAX: u64 = 1 << 20;
+pub const DATA_BYTES_MAX: u64 = 1 << 20;
 const RUNS_MAX: usize = 1024;
 /// Batches that are read or written at once.
 pub(super) const IN_FLIGHT: usize = 4;
@@ -58,8 +58,11 @@ fn hash(runs: &[Run], plain: &[u8]) -> Vec<u8> {
     hasher.update(plain).finalize().as_bytes().to_vec()
 }
 
-/// `plain` is the data of the runs that are not zeros.
-pub(super) fn encode(runs: Vec<Run>, plain: &[u8]) -> Result<Batch> {
+/// Builds a batch. `plain` is the data of the runs that are not zeros.
+///
+/// # Errors
+/// If compression fails.
+pub fn encode(runs: Vec<Run>, plain: &[u8]) -> Result<Batch> {
     let data = zstd::bulk::compress(plain, ZSTD_LEVEL);
     let data =
         data.map_err(|error| Failure::new(Kind::Other, format!("cannot compress: {error}")))?;
@@ -71,7 +74,10 @@ pub(super) fn encode(runs: Vec<Run>, plain: &[u8]) -> Result<Batch> {
 }
 
 /// Each run with its data, which is empty for zeros.
-pub(super) fn decode(batch: Batch) -> Result<Vec<(Run, Bytes)>> {
+///
+/// # Errors
+/// If the hash differs, the runs overlap, or the data does not fit them.
+pub fn decode(batch: Batch) -> Result<Vec<(Run, Bytes)>> {
     let corrupt = || Failure::new(Kind::Other, "the peer sent a corrupt batch");
     let plain =
         zstd::bulk::decompress(&batch.data, DATA_BYTES_MAX as usize).map_err(|_| corrupt())?;

@@ -6,7 +6,7 @@
 //!   leader, and executes the steps that the leader derives.
 //! - Memory grows with the number of concurrent transfers, never with the size of a volume.
 
-mod batch;
+pub mod batch;
 mod control;
 mod jobs;
 mod link;

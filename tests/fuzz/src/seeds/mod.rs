@@ -29,6 +29,7 @@ pub fn all() -> Vec<(&'static str, Vec<Vec<u8>>)> {
         ("csi_request", crate::seeds::csi::all()),
         ("csi_http2", csi_http2()),
         ("backup_repository", backup_repository()),
+        ("mirror_batch", mirror_batch()),
         ("texts", texts()),
     ]
 }
@@ -244,6 +245,24 @@ fn backup_repository() -> Vec<Vec<u8>> {
         }
     }
     seeds
+}
+
+fn mirror_batch() -> Vec<Vec<u8>> {
+    use ashlar_proto::rpc::mirror::{Batch, Run};
+    use prost::Message as _;
+    let runs = [(0, 40, false), (4096, 1 << 30, true), (2 << 30, 24, false)];
+    let runs = runs.map(|(offset, length, zeros)| Run {
+        offset,
+        length,
+        zeros,
+    });
+    let plain = vec![7; 64];
+    let sealed = ashlar_backup::mirror::batch::encode(runs.into(), &plain).expect("a batch");
+    let unsealed = Batch {
+        data: plain,
+        ..sealed.clone()
+    };
+    vec![sealed.encode_to_vec(), unsealed.encode_to_vec()]
 }
 
 fn texts() -> Vec<Vec<u8>> {

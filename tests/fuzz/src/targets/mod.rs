@@ -12,6 +12,7 @@ mod descriptor;
 mod log_record;
 mod metadata_request;
 mod metadata_snapshot;
+mod mirror_batch;
 mod nbd_handshake;
 mod nbd_transmission;
 mod page_metadata;
@@ -48,6 +49,7 @@ targets!(
     log_record,
     metadata_request,
     metadata_snapshot,
+    mirror_batch,
     nbd_handshake,
     nbd_transmission,
     page_metadata,
