@@ -28,8 +28,10 @@ pub enum ConnectFailure {
     /// Nobody listens there, or the network does not reach it.
     #[error("{0}")]
     Tcp(io::Error),
-    /// The other end does not speak TLS.
-    #[error("the peer does not speak TLS: it runs with --insecure, or is not an Ashlar server")]
+    /// The other end does not speak TLS, or hung up without a reply.
+    #[error(
+        "the peer does not speak TLS: it runs with --insecure, is not an Ashlar server, or is a proxy whose server is down"
+    )]
     Plain,
     /// The other end is not who it should be.
     #[error("{0}")]
