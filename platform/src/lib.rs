@@ -21,6 +21,7 @@ pub mod http;
 #[cfg(feature = "identity")]
 pub mod identity;
 pub mod input;
+pub mod invariant;
 #[cfg(feature = "manual")]
 pub mod manual;
 pub mod mutants;
