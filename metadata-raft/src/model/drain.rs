@@ -10,7 +10,8 @@
 use ashlar_proto::ids::{DiskId, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::command::{Answer, Refusal, Response};
+use super::command::{Answer, Response};
+use super::refusal::Refusal;
 use super::{State, validate};
 
 /// The feature level from which on removed disks are remembered.

@@ -13,8 +13,9 @@ use ashlar_proto::ids::{ClientId, DiskId, Epoch, ReplicaState, VolumeId};
 
 use super::State;
 use super::apply::volume::not_current;
-use super::command::{Answer, Refusal, Response};
+use super::command::{Answer, Response};
 use super::image::Record;
+use super::refusal::Refusal;
 use super::volume::Volume;
 
 /// The floors of all volumes.

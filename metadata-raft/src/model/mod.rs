@@ -19,6 +19,7 @@ mod invariants;
 pub mod mirror;
 mod rebuilt;
 pub mod recovery;
+mod refusal;
 mod schedule;
 mod scrub;
 mod snapshot;
@@ -39,28 +40,28 @@ use ashlar_proto::limits::Limits;
 use ashlar_proto::scrub::ScrubCheckpoint;
 
 pub use self::apply::apply;
+pub use self::apply::force_promote::Promotion;
 pub(crate) use self::apply::force_promote::already_in_sync;
-pub use self::apply::force_promote::{PromotedPart, Promotion};
-pub use self::apply::groups::{FirstSplit, MoveGroups, SPLIT_LEVEL};
-pub use self::apply::labels::LabelVolume;
+pub use self::apply::groups::FirstSplit;
 pub use self::apply::migration::Migration;
-pub use self::apply::modify::{LimitsChange, ModifyVolume};
 pub(crate) use self::apply::no_such_pool;
 pub use self::apply::publications::attacher_id;
-pub use self::apply::sharing::{LeaveSharing, Parting, ShareVolume, Sharer, Sharing};
+pub use self::apply::sharing::{Parting, Sharer, Sharing};
 pub use self::cluster::{
     Disk, Domain, FailureDomain, FlattenPolicy, Labels, Node, Pool, PoolSpec, ZONE_LABEL,
 };
 pub use self::command::{
     Answer, Attacher, ChangeReplicas, CloneVolume, Command, CommitSnapshot, CreateVolume, EndScrub,
-    NewSnapshot, OpenVolume, Operation, PromoteReplica, Refusal, RefusalCode, ReplicaChange,
-    RequestKey, ReserveSnapshots, Response, SaveScrub,
+    LabelVolume, LeaveSharing, LimitsChange, ModifyVolume, MoveGroups, NewSnapshot, OpenVolume,
+    Operation, PromoteReplica, PromotedPart, ReplicaChange, RequestKey, ReserveSnapshots, Response,
+    SPLIT_LEVEL, SaveScrub, ShareVolume,
 };
 pub use self::dedup::{RecentAnswers, Remembered};
 pub use self::drain::{Part, Service};
 pub use self::floors::Floors;
 pub use self::image::{IMAGE_VERSION, ImageError};
 pub use self::invariants::{check_state, check_transition};
+pub use self::refusal::{Refusal, RefusalCode};
 pub(crate) use self::schedule::no_such_schedule;
 pub use self::schedule::{
     AHEAD_MS, BackupTarget, KEEP_MAX, Outcome, Run, Schedule, ScheduleId, Schedules, Target,

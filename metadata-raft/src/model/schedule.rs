@@ -15,7 +15,8 @@ use ashlar_proto::ids::{SnapshotId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use super::cluster::Labels;
-use super::command::{Answer, Refusal, Response};
+use super::command::{Answer, Response};
+use super::refusal::Refusal;
 use super::snapshot::{Snapshot, SnapshotState};
 use super::volume::Volume;
 use super::{State, validate};

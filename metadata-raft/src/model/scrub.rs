@@ -11,7 +11,8 @@ use ashlar_proto::scrub::{CHECKPOINT_LEVEL, ScrubCheckpoint};
 use serde::{Deserialize, Serialize};
 
 use super::apply::volume::not_current;
-use super::command::{Answer, EndScrub, Refusal, Response, SaveScrub};
+use super::command::{Answer, EndScrub, Response, SaveScrub};
+use super::refusal::Refusal;
 use super::volume::Volume;
 use super::{State, validate};
 

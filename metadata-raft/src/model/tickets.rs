@@ -11,7 +11,8 @@ use ashlar_proto::ticket::{PublicKey, Signer};
 use serde::{Deserialize, Serialize};
 
 use super::State;
-use super::command::{Answer, Refusal, Response};
+use super::command::{Answer, Response};
+use super::refusal::Refusal;
 
 /// Former keys that are remembered: tickets of theirs are renewed, also when they have expired.
 const FORMER_MAX: usize = 8;

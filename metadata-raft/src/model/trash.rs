@@ -12,7 +12,8 @@ use ashlar_proto::ids::{PoolId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use super::apply::no_such_pool;
-use super::command::{Answer, Refusal, Response};
+use super::command::{Answer, Response};
+use super::refusal::Refusal;
 use super::volume::Volume;
 use super::{State, validate};
 

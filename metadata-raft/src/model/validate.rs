@@ -4,7 +4,7 @@ use ashlar_proto::ids::BLOCK_SIZE;
 use ashlar_proto::limits::{BURST_SECONDS_MAX, Limits};
 
 use super::cluster::{Labels, PoolSpec};
-use super::command::Refusal;
+use super::refusal::Refusal;
 
 /// Longest name, in bytes.
 pub const NAME_BYTES_MAX: usize = 128;

@@ -10,7 +10,8 @@
 use ashlar_proto::ids::{DiskId, NodeId};
 
 use crate::model::cluster::Disk;
-use crate::model::command::{Refusal, Response};
+use crate::model::command::Response;
+use crate::model::refusal::Refusal;
 use crate::model::{State, validate};
 
 impl State {

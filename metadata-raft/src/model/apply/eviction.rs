@@ -13,7 +13,8 @@ use ashlar_proto::ids::{ClientId, Epoch, NodeId, VolumeId};
 
 use super::volume::{Purpose, not_current};
 use crate::model::State;
-use crate::model::command::{Answer, OpenVolume, Refusal, Response};
+use crate::model::command::{Answer, OpenVolume, Response};
+use crate::model::refusal::Refusal;
 use crate::model::volume::{AttachMode, Attachment, Volume};
 
 impl State {

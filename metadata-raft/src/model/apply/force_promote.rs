@@ -19,7 +19,8 @@ use ashlar_proto::ids::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::model::command::{Answer, PromoteReplica, Refusal, Response};
+use crate::model::command::{Answer, PromoteReplica, PromotedPart, Response};
+use crate::model::refusal::Refusal;
 use crate::model::volume::{Group, Replica, Volume};
 use crate::model::{State, validate};
 
@@ -45,17 +46,6 @@ pub struct Promotion {
     pub never_complete: bool,
     /// Disks that had the good copies.
     pub lost: Vec<DiskId>,
-}
-
-/// What is promoted of one volume.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct PromotedPart {
-    /// The volume.
-    pub volume: VolumeId,
-    /// Its epoch when that was decided.
-    pub epoch: Epoch,
-    /// The groups, ascending.
-    pub groups: Vec<GroupIndex>,
 }
 
 /// A group of a volume.

@@ -4,30 +4,13 @@
 //! - A split leaves every chunk on the same replicas, in the same states.
 //! - The source of a move keeps a group, and keeps inheriting if it did.
 
-use ashlar_proto::ids::{DiskId, Epoch, GroupIndex, SnapshotNumber, VolumeId};
+use ashlar_proto::ids::{DiskId, GroupIndex, SnapshotNumber, VolumeId};
 use serde::{Deserialize, Serialize};
 
-use crate::model::command::{Answer, Refusal, Response};
+use crate::model::command::{Answer, MoveGroups, Response};
+use crate::model::refusal::Refusal;
 use crate::model::volume::{Group, Replica, Volume};
 use crate::model::{State, validate};
-
-/// First feature level with these commands.
-pub const SPLIT_LEVEL: u32 = 4;
-
-/// See [`crate::model::Operation::MoveGroups`].
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct MoveGroups {
-    /// The volume. It must have no other move in progress.
-    pub volume: VolumeId,
-    /// Must be the volume's current epoch.
-    pub epoch: Epoch,
-    /// The groups to move.
-    pub groups: Vec<GroupIndex>,
-    /// The disk that they leave.
-    pub from: DiskId,
-    /// The disk that gets them.
-    pub to: DiskId,
-}
 
 /// A volume just before its first split.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -13,7 +13,8 @@ use ashlar_proto::ids::{DiskId, NodeId, PoolId, VolumeId};
 use ashlar_proto::placement::Placement;
 use serde::{Deserialize, Serialize};
 
-use crate::model::command::{Answer, Refusal, Response};
+use crate::model::command::{Answer, Response};
+use crate::model::refusal::Refusal;
 use crate::model::volume::{AttachMode, Volume};
 use crate::model::{Pool, State, validate};
 

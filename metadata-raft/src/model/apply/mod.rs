@@ -22,10 +22,11 @@ use ashlar_proto::limits::Limits;
 
 use self::volume::Purpose;
 use super::cluster::{Disk, Node, Pool, PoolSpec};
-use super::command::{Answer, Command, Operation, Refusal, Response};
+use super::command::{Answer, Command, Operation, Response};
 use super::dedup::Remembered;
 use super::drain::{Part, no_such_node};
 use super::mirror::MirrorChange;
+use super::refusal::Refusal;
 use super::{Change, State, validate};
 
 /// Volumes up to which debug builds check the whole state after each apply.

@@ -16,74 +16,11 @@
 use ashlar_proto::ids::{ClientId, DiskId, Epoch, ReplicaState, VolumeId};
 use ashlar_proto::limits::Limits;
 use ashlar_proto::placement::Placement;
-use serde::{Deserialize, Serialize};
 
-use crate::model::command::{Answer, Refusal, Response};
+use crate::model::command::{Answer, ModifyVolume, Response};
+use crate::model::refusal::Refusal;
 use crate::model::volume::{Group, Replica, Volume};
 use crate::model::{State, validate};
-
-/// See `Operation::ModifyVolume`. What is `None` stays as it is.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ModifyVolume {
-    /// The volume.
-    pub volume: VolumeId,
-    /// New limits.
-    pub limits: LimitsChange,
-    /// The disks that each group is to have: those that it has and new ones, or some of those that it has.
-    pub groups: Option<Vec<Vec<DiskId>>>,
-    /// Fewest in-sync replicas with which writes are acknowledged. Where that is not said and the number of replicas changes it is the
-    /// default of the new number.
-    pub min_replicas: Option<u8>,
-    /// Who has flushed everything, and holds its writes now.
-    pub held: Option<(ClientId, Epoch)>,
-}
-
-impl ModifyVolume {
-    /// Whether a copy in sync goes, of a volume that has something to lose.
-    pub fn drops_good_copies(&self, volume: &Volume) -> bool {
-        let Some(groups) = &self.groups else {
-            return false;
-        };
-        let goes = |(group, r): (usize, &Replica)| {
-            let stays = groups.get(group).is_none_or(|g| g.contains(&r.disk));
-            r.state == ReplicaState::InSync && !stays
-        };
-        !volume.is_unmade() && volume.all_replicas().any(goes)
-    }
-}
-
-/// Changes of limits; 0 takes one away.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
-pub struct LimitsChange {
-    /// Reads per second.
-    pub read_iops: Option<u64>,
-    /// Writes per second.
-    pub write_iops: Option<u64>,
-    /// Bytes read per second.
-    pub read_bytes_per_second: Option<u64>,
-    /// Bytes written per second.
-    pub write_bytes_per_second: Option<u64>,
-    /// For how long what is not used may be saved up.
-    pub burst_seconds: Option<u32>,
-}
-
-impl LimitsChange {
-    /// What becomes of limits.
-    fn of(&self, known: Limits) -> Limits {
-        let limits = Limits {
-            read_iops: self.read_iops.unwrap_or(known.read_iops),
-            write_iops: self.write_iops.unwrap_or(known.write_iops),
-            read_bytes_per_second: self
-                .read_bytes_per_second
-                .unwrap_or(known.read_bytes_per_second),
-            write_bytes_per_second: self
-                .write_bytes_per_second
-                .unwrap_or(known.write_bytes_per_second),
-            burst_seconds: self.burst_seconds.unwrap_or(known.burst_seconds),
-        };
-        limits.normal()
-    }
-}
 
 impl State {
     /// A volume's limits.

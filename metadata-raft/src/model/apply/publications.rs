@@ -15,7 +15,8 @@ use ashlar_proto::ids::{ClientId, NodeId, VolumeId};
 
 use super::volume::detach_text;
 use crate::model::cluster::Node;
-use crate::model::command::{Answer, Attacher, Refusal, Response};
+use crate::model::command::{Answer, Attacher, Response};
+use crate::model::refusal::Refusal;
 use crate::model::volume::{AttachMode, Attachment, Format, FormatState, Volume};
 use crate::model::{State, validate};
 

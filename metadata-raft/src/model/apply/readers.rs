@@ -12,7 +12,8 @@
 use ashlar_proto::ids::{ClientId, NodeId, VolumeId};
 
 use super::volume::detach_text;
-use crate::model::command::{Answer, OpenVolume, Refusal, Response};
+use crate::model::command::{Answer, OpenVolume, Response};
+use crate::model::refusal::Refusal;
 use crate::model::volume::{AttachMode, Attachment, Volume};
 use crate::model::{State, validate};
 

@@ -23,7 +23,8 @@ use std::sync::Arc;
 use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{DiskId, Epoch, GroupIndex, ReplicaState, VolumeId};
 
-use crate::model::command::{Answer, ChangeReplicas, Refusal, ReplicaChange, Response};
+use crate::model::command::{Answer, ChangeReplicas, ReplicaChange, Response};
+use crate::model::refusal::Refusal;
 use crate::model::volume::{Group, Replica, Volume};
 use crate::model::{State, validate};
 

@@ -16,7 +16,8 @@ use ashlar_proto::ids::{ClientId, Epoch, SnapshotId, VolumeId};
 use super::snapshots::busy;
 use super::volume::{detach_text, not_current};
 use crate::model::State;
-use crate::model::command::{Answer, Refusal, Response};
+use crate::model::command::{Answer, Response};
+use crate::model::refusal::Refusal;
 use crate::model::snapshot::SnapshotState;
 use crate::model::volume::{Attachment, Volume};
 

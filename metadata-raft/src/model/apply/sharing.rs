@@ -14,7 +14,8 @@ use ashlar_proto::ticket::PublicKey;
 use serde::{Deserialize, Serialize};
 
 use super::volume::{Purpose, detach_text, not_current};
-use crate::model::command::{Answer, OpenVolume, Refusal, Response};
+use crate::model::command::{Answer, LeaveSharing, OpenVolume, Response, ShareVolume};
+use crate::model::refusal::Refusal;
 use crate::model::volume::{AttachMode, Volume};
 use crate::model::{State, validate};
 
@@ -42,34 +43,6 @@ pub struct Sharing {
     pub sharers: Vec<Sharer>,
     /// Who is to hold the volume next.
     pub next: Option<ClientId>,
-}
-
-/// See `Operation::ShareVolume`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ShareVolume {
-    /// Who, and which volume. By force it is taken from clients that do not share it.
-    pub open: OpenVolume,
-    /// What the client proves itself with.
-    pub key: PublicKey,
-    /// Where it is reached.
-    pub address: String,
-    /// 0: it joins; else its listing.
-    pub since: u64,
-    /// The holder that is gone, by all that is known.
-    pub take_from: Option<ClientId>,
-}
-
-/// See `Operation::LeaveSharing`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct LeaveSharing {
-    /// The volume.
-    pub volume: VolumeId,
-    /// Who leaves.
-    pub sharer: ClientId,
-    /// Who says so: the same, or the holder, which misses it.
-    pub client: ClientId,
-    /// The current epoch, if it is the holder.
-    pub epoch: Epoch,
 }
 
 /// What is missing until nobody serves a client any more that lost the right to a volume (W12).

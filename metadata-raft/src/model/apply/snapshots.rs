@@ -13,7 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{SnapshotId, SnapshotNumber, VolumeId};
 
-use crate::model::command::{Answer, CommitSnapshot, Refusal, ReserveSnapshots, Response};
+use crate::model::command::{Answer, CommitSnapshot, ReserveSnapshots, Response};
+use crate::model::refusal::Refusal;
 use crate::model::snapshot::{Snapshot, SnapshotState};
 use crate::model::volume::Volume;
 use crate::model::{State, validate};

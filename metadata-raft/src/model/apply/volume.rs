@@ -14,12 +14,12 @@ use ashlar_proto::ids::{
 use ashlar_proto::layers::LayerList;
 use ashlar_proto::limits::Limits;
 
-use super::groups::SPLIT_LEVEL;
 use super::sharing::Sharing;
 use super::snapshots::busy;
 use crate::model::cluster::{Disk, PoolSpec};
-use crate::model::command::{Answer, CreateVolume, OpenVolume, Refusal, Response};
+use crate::model::command::{Answer, CreateVolume, OpenVolume, Response, SPLIT_LEVEL};
 use crate::model::drain::Service;
+use crate::model::refusal::Refusal;
 use crate::model::volume::{AttachMode, Attachment, Replica, Volume, share_bytes};
 use crate::model::{State, validate};
 

@@ -4,7 +4,7 @@ use ashlar_proto::ids::{ClientId, SnapshotId, VolumeId};
 
 use super::{Mirror, MirrorRole, Mirrors, POINTS_MAX};
 use crate::model::State;
-use crate::model::command::Refusal;
+use crate::model::refusal::Refusal;
 use crate::model::snapshot::SnapshotState;
 use crate::model::volume::Volume;
 

@@ -18,7 +18,8 @@ use serde::{Deserialize, Serialize};
 
 pub(super) use self::guards::check_mirrors;
 pub use self::plan::MirrorStep;
-use super::command::{Answer, CreateVolume, Refusal, Response};
+use super::command::{Answer, CreateVolume, Response};
+use super::refusal::Refusal;
 use super::volume::Format;
 use super::{State, validate};
 

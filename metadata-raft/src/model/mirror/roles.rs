@@ -7,7 +7,8 @@ use ashlar_proto::limits::Limits;
 
 use super::{MIRRORS_MAX, Mirror, MirrorRole, MirrorSettings, NewMirror, PointKind, VOLUMES_MAX};
 use crate::model::apply::volume::detach_text;
-use crate::model::command::{CreateVolume, Refusal};
+use crate::model::command::CreateVolume;
+use crate::model::refusal::Refusal;
 use crate::model::{State, Volume, validate};
 
 const INTERVAL_SECONDS_MAX: u64 = 30 * 24 * 3600;

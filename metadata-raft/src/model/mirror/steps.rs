@@ -9,7 +9,8 @@ use super::{
     TransferStats,
 };
 use crate::model::apply::snapshots::busy;
-use crate::model::command::{Refusal, ReserveSnapshots, Response};
+use crate::model::command::{ReserveSnapshots, Response};
+use crate::model::refusal::Refusal;
 use crate::model::snapshot::Snapshot;
 use crate::model::volume::{Format, Volume};
 use crate::model::{State, validate};

@@ -12,8 +12,9 @@ use ashlar_proto::ids::{ClusterId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use super::choose::Looked;
-use crate::model::command::{Answer, Refusal, Response};
+use crate::model::command::{Answer, Response};
 use crate::model::image::{IMAGE_VERSION, ImageError, Record, decode};
+use crate::model::refusal::Refusal;
 use crate::model::{State, check_state, mirror, trash};
 
 /// Bytes of records from which on a new step is begun.

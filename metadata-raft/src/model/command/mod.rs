@@ -6,34 +6,40 @@
 //! - Variants are only appended, and what was released gets no more fields (its form has no room for one that is
 //!   missing): a new variant takes them. A change of meaning takes a new log version (`raft::codec`).
 
+mod attachments;
+mod replicas;
+mod snapshots;
+mod volume;
+
 use std::sync::Arc;
 
 use ashlar_proto::floor::{self, Floor};
 use ashlar_proto::ids::{
-    ClientId, ClusterId, DiskId, Epoch, GroupIndex, Incarnation, MirrorId, NodeId, PointId, PoolId,
-    ReplicaState, SnapshotId, VolumeId,
+    ClientId, ClusterId, DiskId, Epoch, GroupIndex, MirrorId, NodeId, PointId, PoolId, SnapshotId,
+    VolumeId,
 };
 use ashlar_proto::limits::Limits;
 use ashlar_proto::placement::Placement;
-use ashlar_proto::scrub::{self, ScrubCheckpoint};
+use ashlar_proto::scrub;
 use ashlar_proto::ticket::PublicKey;
 use serde::{Deserialize, Serialize};
 
-use super::apply::force_promote::PromotedPart;
-use super::apply::groups::{MoveGroups, SPLIT_LEVEL};
-use super::apply::labels::LabelVolume;
-use super::apply::modify::ModifyVolume;
-use super::apply::sharing::{LeaveSharing, ShareVolume};
-use super::cluster::{Disk, FlattenPolicy, Labels, Node, Pool, PoolSpec};
+pub use self::attachments::{Attacher, LeaveSharing, OpenVolume, ShareVolume};
+pub use self::replicas::{
+    ChangeReplicas, EndScrub, MoveGroups, PromoteReplica, PromotedPart, ReplicaChange, SPLIT_LEVEL,
+    SaveScrub,
+};
+pub use self::snapshots::{CommitSnapshot, NewSnapshot, ReserveSnapshots};
+pub use self::volume::{CloneVolume, CreateVolume, LabelVolume, LimitsChange, ModifyVolume};
+use super::cluster::{Disk, FlattenPolicy, Node, Pool, PoolSpec};
 use super::drain::{Part, Service};
 use super::mirror::{self, MirrorChange};
 use super::recovery::RestoreStep;
+use super::refusal::Refusal;
 use super::schedule::{Outcome, Run, Schedule, ScheduleId, UpdateSchedule};
-use super::scrub::ScrubCounts;
-use super::snapshot::SnapshotGroup;
 use super::tickets::{Seed, TicketPolicy};
 use super::trash;
-use super::volume::{AttachMode, Format, Parent, Source, Volume};
+use super::volume::{AttachMode, Format, Parent, Volume};
 
 /// Identifies a request: a retry with the same id gets the same answer.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -53,38 +59,6 @@ pub struct Command {
     pub request: RequestKey,
     /// What to do.
     pub operation: Operation,
-}
-
-/// See [`Operation::SaveScrub`].
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct SaveScrub {
-    /// The volume.
-    pub volume: VolumeId,
-    /// Its primary.
-    pub client: ClientId,
-    /// Must be the volume's current epoch.
-    pub epoch: Epoch,
-    /// Must be the number of the running scrub.
-    pub number: u64,
-    /// The new checkpoint.
-    pub checkpoint: ScrubCheckpoint,
-}
-
-/// See [`Operation::EndScrub`].
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct EndScrub {
-    /// The volume.
-    pub volume: VolumeId,
-    /// The holder.
-    pub client: ClientId,
-    /// The current epoch.
-    pub epoch: Epoch,
-    /// Which scrub.
-    pub number: u64,
-    /// Now.
-    pub now_unix_ms: u64,
-    /// What it found.
-    pub counts: ScrubCounts,
 }
 
 /// What a command does.
@@ -567,150 +541,6 @@ impl Operation {
     }
 }
 
-/// See [`Operation::PromoteReplica`].
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct PromoteReplica {
-    /// The disk that has the replica.
-    pub disk: DiskId,
-    /// The volume that was named, then what has to be promoted with it ([`super::State::promotion_parts`]).
-    pub parts: Vec<PromotedPart>,
-    /// Holders and readers of these volumes lose them.
-    pub end_holders: bool,
-    /// Who asked for it, for people.
-    pub by: String,
-    /// The leader's clock.
-    pub now_unix_ms: u64,
-}
-
-/// See [`Operation::CloneVolume`].
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct CloneVolume {
-    /// Identity of the new volume.
-    pub volume: VolumeId,
-    /// Its name.
-    pub name: String,
-    /// Its size, a multiple of 4096, not below the snapshot's.
-    pub size_bytes: u64,
-    /// Fewest in-sync replicas with which writes are acknowledged.
-    pub min_replicas: u8,
-    /// The snapshot; one that was taken for this clone is deleted with it.
-    pub snapshot: SnapshotId,
-    /// What the user named.
-    pub source: Source,
-    /// Labels.
-    pub labels: Labels,
-    /// The leader's clock.
-    pub created_unix_ms: u64,
-}
-
-/// See [`Operation::ReserveSnapshots`].
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ReserveSnapshots {
-    /// One per volume.
-    pub snapshots: Vec<NewSnapshot>,
-    /// Of all of them; needed for more than one.
-    pub group: Option<SnapshotGroup>,
-    /// The leader's clock.
-    pub created_unix_ms: u64,
-}
-
-/// A snapshot to take.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct NewSnapshot {
-    /// Identity of the new snapshot.
-    pub id: SnapshotId,
-    /// Its name.
-    pub name: String,
-    /// The volume.
-    pub volume: VolumeId,
-    /// Labels.
-    pub labels: Labels,
-}
-
-/// A pending snapshot, and who held its volume's writes.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct CommitSnapshot {
-    /// The snapshot.
-    pub snapshot: SnapshotId,
-    /// The holder that reported; `None`: the volume is at rest (S4).
-    pub holder: Option<(ClientId, Epoch)>,
-}
-
-/// See [`Operation::RegisterAttacher`].
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Attacher {
-    /// The node's name.
-    pub name: String,
-    /// Labels to add to the node's.
-    pub labels: Labels,
-    /// `host:port`, or empty.
-    pub address: String,
-}
-
-/// See [`Operation::CreateVolume`].
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct CreateVolume {
-    /// Identity of the new volume.
-    pub volume: VolumeId,
-    /// Its name.
-    pub name: String,
-    /// Its size, a multiple of 4096.
-    pub size_bytes: u64,
-    /// Its pool.
-    pub pool: PoolId,
-    /// Replicas per group.
-    pub replicas: u8,
-    /// Fewest in-sync replicas with which writes are acknowledged.
-    pub min_replicas: u8,
-    /// Disks of each group.
-    pub groups: Vec<Vec<DiskId>>,
-    /// Labels.
-    pub labels: Labels,
-    /// The leader's clock.
-    pub created_unix_ms: u64,
-}
-
-/// See [`Operation::OpenVolume`].
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct OpenVolume {
-    /// The volume.
-    pub volume: VolumeId,
-    /// The client that will hold it.
-    pub client: ClientId,
-    /// Its node, or NIL.
-    pub node: NodeId,
-    /// For people.
-    pub client_name: String,
-    /// Take over from another holder.
-    pub force: bool,
-}
-
-/// See [`Operation::ChangeReplicas`].
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ChangeReplicas {
-    /// The volume.
-    pub volume: VolumeId,
-    /// The holder.
-    pub client: ClientId,
-    /// The current epoch.
-    pub epoch: Epoch,
-    /// Applied all or none.
-    pub changes: Vec<ReplicaChange>,
-}
-
-/// The new state of one replica.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ReplicaChange {
-    /// Its group.
-    pub group: GroupIndex,
-    /// Its disk.
-    pub disk: DiskId,
-    /// The new state.
-    pub state: ReplicaState,
-    /// Recorded when the state is `InSync`.
-    pub incarnation: Incarnation,
-}
-
 /// Result of a command that was understood.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Answer {
@@ -742,63 +572,6 @@ pub enum Answer {
     },
     /// Snapshots, in the order of the command. Identities only: what they are changes.
     Snapshots(Vec<SnapshotId>),
-}
-
-/// Why a command was refused, as the gRPC codes of `metadata.proto`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum RefusalCode {
-    /// A field is out of range.
-    InvalidArgument,
-    /// No such thing.
-    NotFound,
-    /// The name is taken by something with other arguments.
-    AlreadyExists,
-    /// State or epoch does not allow it.
-    FailedPrecondition,
-    /// No room.
-    ResourceExhausted,
-    /// An invariant would have been broken: a bug; nothing was changed.
-    Internal,
-    /// Something that lasts moments is in the way: try again.
-    Aborted,
-}
-
-/// A refused command: nothing changed.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
-#[error("{message}")]
-pub struct Refusal {
-    /// Kind.
-    pub code: RefusalCode,
-    /// For people: what is wrong and what to do.
-    pub message: String,
-}
-
-macro_rules! refusal_constructors {
-    ($($(#[$doc:meta])* $name:ident => $code:ident),*) => {
-        impl Refusal {
-            $($(#[$doc])*
-            pub fn $name(message: impl Into<String>) -> Self {
-                Self { code: RefusalCode::$code, message: message.into() }
-            })*
-        }
-    };
-}
-
-refusal_constructors! {
-    /// A field is out of range.
-    invalid => InvalidArgument,
-    /// No such thing.
-    not_found => NotFound,
-    /// Taken.
-    exists => AlreadyExists,
-    /// Not allowed now.
-    precondition => FailedPrecondition,
-    /// No room.
-    exhausted => ResourceExhausted,
-    /// A bug.
-    internal => Internal,
-    /// Try again.
-    aborted => Aborted
 }
 
 /// What apply answers.
