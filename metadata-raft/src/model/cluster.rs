@@ -142,3 +142,27 @@ impl Domain {
         }
     }
 }
+
+/// A node or a disk.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub enum Part {
+    /// A node with all its disks.
+    Node(NodeId),
+    /// A disk.
+    Disk(DiskId),
+}
+
+/// What a node or disk is there for.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub enum Service {
+    /// Replicas are placed on it.
+    #[default]
+    InUse,
+    /// What is there stays, and nothing new comes.
+    Cordoned,
+    /// What is there moves away, and nothing new comes.
+    Draining {
+        /// The disk that gets it where that is allowed; of disks only.
+        to: Option<DiskId>,
+    },
+}

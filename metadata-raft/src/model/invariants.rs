@@ -12,7 +12,6 @@ use super::apply::eviction::check_absent;
 use super::apply::modify::may_go;
 use super::apply::publications::check_uses;
 use super::apply::sharing::check_sharing;
-use super::drain::{Part, Service};
 use super::mirror::check_mirrors;
 use super::snapshot::{Snapshot, SnapshotState, Snapshots};
 use super::trash::check_trash;
@@ -341,7 +340,7 @@ pub fn check_state(state: &State) -> Check {
             .and_then(|()| check_clone(state, volume))
             .map_err(|broken| format!("volume {}: {broken}", volume.name))?;
         require(
-            state.pools.contains_key(&volume.pool),
+            state.topology.pools().contains_key(&volume.pool),
             "volume without pool",
         )?;
         children.extend(volume.parent.map(|p| (p, *id)));
@@ -351,7 +350,7 @@ pub fn check_state(state: &State) -> Check {
         pool.volumes += 1;
         for (_, replica) in volume.all_replicas() {
             require(
-                state.disks.contains_key(&replica.disk),
+                state.topology.disks().contains_key(&replica.disk),
                 "replica without disk",
             )?;
             require(
@@ -415,8 +414,9 @@ pub fn check_state(state: &State) -> Check {
         "QoS limits are empty or refer to a missing volume",
     )?;
     require(
-        (state.migrations.iter())
-            .all(|(v, m)| state.volumes.contains_key(v) && state.pools.contains_key(&m.to)),
+        (state.migrations.iter()).all(|(v, m)| {
+            state.volumes.contains_key(v) && state.topology.pools().contains_key(&m.to)
+        }),
         "a migration refers to a missing volume or pool",
     )?;
     require(
@@ -437,13 +437,6 @@ pub fn check_state(state: &State) -> Check {
         (state.scrub_checkpoints.keys()).all(|v| state.scrubbing.contains(v)),
         "a scrub checkpoint without a running scrub",
     )?;
-    require(
-        state
-            .flatten_policies
-            .keys()
-            .all(|p| state.pools.contains_key(p)),
-        "a policy without pool",
-    )?;
     let listed = state.rebuilds().flat_map(|v| v.all_replicas());
     let listed = listed.filter(|(_, r)| r.state == ReplicaState::Rebuilding);
     require(
@@ -458,7 +451,7 @@ pub fn check_state(state: &State) -> Check {
         "a promotion record is empty or refers to a missing volume",
     )?;
     check_snapshots(state)?;
-    check_names(state)
+    state.topology.check().map_err(str::to_owned)
 }
 
 /// The snapshots of a volume are what its numbers say.
@@ -560,49 +553,4 @@ fn check_snapshots(state: &State) -> Check {
         again.insert(Snapshot::clone(snapshot));
     }
     require(again == state.snapshots, "index of snapshots")
-}
-
-fn check_names(state: &State) -> Check {
-    require(
-        state.node_by_name.len() == state.nodes.len(),
-        "index of node names",
-    )?;
-    require(
-        state.pool_by_name.len() == state.pools.len(),
-        "index of pool names",
-    )?;
-    for node in state.nodes.values() {
-        require(
-            state.node_by_name.get(&node.name) == Some(&node.id),
-            "index of node names",
-        )?;
-    }
-    for pool in state.pools.values() {
-        require(
-            state.pool_by_name.get(&pool.name) == Some(&pool.id),
-            "index of pool names",
-        )?;
-    }
-    for (part, service) in &state.services {
-        let exists = match part {
-            Part::Node(id) => state.nodes.contains_key(id),
-            // Or it was removed, and may come back.
-            Part::Disk(id) => state.disks.contains_key(id) || *service == Service::Cordoned,
-        };
-        require(
-            exists && *service != Service::InUse,
-            "invalid cordon or drain entry",
-        )?;
-    }
-    for disk in state.disks.values() {
-        require(state.nodes.contains_key(&disk.node), "disk without node")?;
-        require(
-            state.node_disks.contains(&(disk.node, disk.id)),
-            "index of disks by node",
-        )?;
-    }
-    require(
-        state.node_disks.len() == state.disks.len(),
-        "index of disks by node",
-    )
 }

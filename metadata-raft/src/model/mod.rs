@@ -26,6 +26,7 @@ mod snapshot;
 #[cfg(test)]
 mod tests;
 mod tickets;
+mod topology;
 mod trash;
 pub mod validate;
 pub mod view;
@@ -48,7 +49,8 @@ pub(crate) use self::apply::no_such_pool;
 pub use self::apply::publications::attacher_id;
 pub use self::apply::sharing::{Parting, Sharer, Sharing};
 pub use self::cluster::{
-    Disk, Domain, FailureDomain, FlattenPolicy, Labels, Node, Pool, PoolSpec, ZONE_LABEL,
+    Disk, Domain, FailureDomain, FlattenPolicy, Labels, Node, Part, Pool, PoolSpec, Service,
+    ZONE_LABEL,
 };
 pub use self::command::{
     Answer, Attacher, ChangeReplicas, CloneVolume, Command, CommitSnapshot, CreateVolume, EndScrub,
@@ -57,7 +59,6 @@ pub use self::command::{
     SPLIT_LEVEL, SaveScrub, ShareVolume,
 };
 pub use self::dedup::{RecentAnswers, Remembered};
-pub use self::drain::{Part, Service};
 pub use self::floors::Floors;
 pub use self::image::{IMAGE_VERSION, ImageError};
 pub use self::invariants::{check_state, check_transition};
@@ -70,6 +71,7 @@ pub use self::schedule::{
 pub use self::scrub::{Scrub, ScrubCounts};
 pub use self::snapshot::{Snapshot, SnapshotGroup, SnapshotState, Snapshots};
 pub use self::tickets::{FormerTicketKey, Seed, TicketKey, TicketPolicy, Tickets};
+use self::topology::Topology;
 pub use self::trash::TrashEntry;
 pub use self::volume::{
     AttachMode, Attachment, Format, FormatState, Group, Parent, Replica, Source, Volume,
@@ -113,23 +115,13 @@ const CHANGES_MAX: usize = 4096;
 #[derive(Clone, Default, Debug)]
 pub struct State {
     cluster: ClusterId,
-    nodes: BTreeMap<NodeId, Node>,
-    disks: BTreeMap<DiskId, Disk>,
-    /// Of the superblocks of registered disks, the highest that any node told.
-    generations: BTreeMap<DiskId, u64>,
-    pools: BTreeMap<PoolId, Pool>,
+    topology: Topology,
     volumes: BTreeMap<VolumeId, Arc<Volume>>,
     snapshots: Snapshots,
     /// Former replicas whose data a disk is still to drop, with the volume's epoch at that time.
     garbage: BTreeMap<(DiskId, VolumeId), Epoch>,
     answers: RecentAnswers,
-    /// Labels that attaching nodes told, by node name: a storage daemon's own win over them.
-    attacher_labels: BTreeMap<String, Labels>,
-    /// Of pools that said one.
-    flatten_policies: BTreeMap<PoolId, FlattenPolicy>,
     schedules: Schedules,
-    /// Of nodes and disks that are not simply in use.
-    services: BTreeMap<Part, Service>,
     /// Replicas that became the truth without being in sync, of volumes that have (or had) such.
     promotions: BTreeMap<VolumeId, Vec<Promotion>>,
     /// Of volumes of which one was ever wanted.
@@ -155,11 +147,8 @@ pub struct State {
     level: Option<(u32, String)>,
 
     // Derived.
-    node_by_name: BTreeMap<String, NodeId>,
-    pool_by_name: BTreeMap<String, PoolId>,
     volume_by_name: BTreeMap<String, VolumeId>,
     disk_volumes: BTreeSet<(DiskId, VolumeId)>,
-    node_disks: BTreeSet<(NodeId, DiskId)>,
     /// How often volumes name a node ([`Volume::nodes`], [`Sharing::nodes`], `absent`).
     node_uses: BTreeMap<NodeId, u32>,
     /// Stale replicas of attached volumes: what the repair loop looks at.
@@ -210,48 +199,47 @@ impl State {
 
     /// A node.
     pub fn node(&self, id: NodeId) -> Option<&Node> {
-        self.nodes.get(&id)
+        self.topology.nodes().get(&id)
     }
 
     /// A node by its name.
     pub fn node_by_name(&self, name: &str) -> Option<&Node> {
-        self.nodes.get(self.node_by_name.get(name)?)
+        self.topology.node_by_name(name)
     }
 
     /// All nodes, by id.
     pub fn nodes(&self) -> impl Iterator<Item = &Node> {
-        self.nodes.values()
+        self.topology.nodes().values()
     }
 
     /// A disk.
     pub fn disk(&self, id: DiskId) -> Option<&Disk> {
-        self.disks.get(&id)
+        self.topology.disks().get(&id)
     }
 
     /// All disks, by id.
     pub fn disks(&self) -> impl Iterator<Item = &Disk> {
-        self.disks.values()
+        self.topology.disks().values()
     }
 
     /// Whether a node has registered disks.
     pub fn has_disks(&self, node: NodeId) -> bool {
-        let all = (node, DiskId([0; 16]))..=(node, DiskId([0xff; 16]));
-        self.node_disks.range(all).next().is_some()
+        self.disks_of(node).next().is_some()
     }
 
     /// A pool.
     pub fn pool(&self, id: PoolId) -> Option<&Pool> {
-        self.pools.get(&id)
+        self.topology.pools().get(&id)
     }
 
     /// A pool by its name.
     pub fn pool_by_name(&self, name: &str) -> Option<&Pool> {
-        self.pools.get(self.pool_by_name.get(name)?)
+        self.topology.pool_by_name(name)
     }
 
     /// All pools, by id.
     pub fn pools(&self) -> impl Iterator<Item = &Pool> {
-        self.pools.values()
+        self.topology.pools().values()
     }
 
     /// A volume; also one that is hidden.
@@ -343,7 +331,7 @@ impl State {
 
     /// Number of such replicas on all disks; those that were removed do not count until they return.
     pub fn garbage_count(&self) -> usize {
-        let disks = self.disks.keys();
+        let disks = self.topology.disks().keys();
         disks.map(|disk| self.garbage_on(*disk).count()).sum()
     }
 
@@ -390,8 +378,12 @@ impl State {
 
     /// The failure domain of a registered disk.
     pub fn domain_of(&self, level: FailureDomain, disk: DiskId) -> Option<Domain> {
-        let disk = self.disks.get(&disk)?;
-        Some(Domain::of(level, disk, self.nodes.get(&disk.node)?))
+        let disk = self.topology.disks().get(&disk)?;
+        Some(Domain::of(
+            level,
+            disk,
+            self.topology.nodes().get(&disk.node)?,
+        ))
     }
 
     fn note(&mut self, change: Change) {

@@ -164,7 +164,9 @@ pub(super) fn check_trash(state: &State) -> Result<(), String> {
         return Err("a deleted volume has no snapshots and is not in the trash".to_owned());
     }
     let mut retentions = state.trash.retentions.iter();
-    match retentions.all(|(pool, seconds)| state.pools.contains_key(pool) && *seconds > 0) {
+    match retentions
+        .all(|(pool, seconds)| state.topology.pools().contains_key(pool) && *seconds > 0)
+    {
         true => Ok(()),
         false => Err("a trash retention is zero or refers to a missing pool".to_owned()),
     }

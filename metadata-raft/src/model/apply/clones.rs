@@ -60,7 +60,8 @@ impl State {
 
     /// What a pool says about flattening.
     pub fn flatten_policy(&self, pool: PoolId) -> FlattenPolicy {
-        self.flatten_policies
+        self.topology
+            .flatten_policies()
             .get(&pool)
             .copied()
             .unwrap_or_default()
@@ -289,7 +290,7 @@ impl State {
     ) -> Response {
         let pool = self.pool_by_name(pool).ok_or_else(|| no_such_pool(pool))?;
         let pool = pool.clone();
-        self.flatten_policies.insert(pool.id, policy);
+        self.topology.set_flatten_policy(pool.id, policy);
         self.layers_generation += 1;
         Ok(Answer::Pool(pool))
     }

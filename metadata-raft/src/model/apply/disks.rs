@@ -17,7 +17,7 @@ use crate::model::{State, validate};
 impl State {
     /// The highest generation of its superblock that a disk was registered with; 0: none is known.
     pub fn generation(&self, disk: DiskId) -> u64 {
-        self.generations.get(&disk).copied().unwrap_or(0)
+        self.topology.generations().get(&disk).copied().unwrap_or(0)
     }
 
     /// Refuses an old copy of a disk that another node has, or had.
@@ -25,11 +25,19 @@ impl State {
         if generation >= validate::GENERATION_MAX {
             return Err(Refusal::invalid("generation: out of range"));
         }
-        let known = self.disks.get(&disk.id).filter(|d| d.node != disk.node);
+        let known = self
+            .topology
+            .disks()
+            .get(&disk.id)
+            .filter(|d| d.node != disk.node);
         let Some(known) = known.filter(|_| generation < self.generation(disk.id)) else {
             return Ok(());
         };
-        let node = self.nodes.get(&known.node).map_or("?", |n| n.name.as_str());
+        let node = self
+            .topology
+            .nodes()
+            .get(&known.node)
+            .map_or("?", |n| n.name.as_str());
         Err(Refusal::exists(format!(
             "disk_id: this device is an old copy of disk {} and lacks later writes on node \
              {node}; remove the device. If the original disk is lost, its replicas are rebuilt \
@@ -45,7 +53,7 @@ impl State {
         from: Option<NodeId>,
     ) -> Response {
         self.check_generation(disk, generation)?;
-        let node = self.disks.get(&disk.id).map(|d| d.node);
+        let node = self.topology.disks().get(&disk.id).map(|d| d.node);
         if node != from && node != Some(disk.node) {
             return Err(Refusal::precondition(format!(
                 "disk_id: another node claimed disk {} concurrently",
@@ -53,8 +61,7 @@ impl State {
             )));
         }
         let answer = self.register_disk(disk)?;
-        let known = self.generations.entry(disk.id).or_default();
-        *known = generation.max(*known);
+        self.topology.raise_generation(disk.id, generation);
         Ok(answer)
     }
 }

@@ -24,10 +24,13 @@ use self::volume::Purpose;
 use super::cluster::{Disk, Node, Pool, PoolSpec};
 use super::command::{Answer, Command, Operation, Response};
 use super::dedup::Remembered;
-use super::drain::{Part, no_such_node};
+use super::drain::no_such_node;
 use super::mirror::MirrorChange;
 use super::refusal::Refusal;
 use super::{Change, State, validate};
+
+/// The feature level from which removed disks stay cordoned.
+const REMEMBERS_REMOVED: u32 = 2;
 
 /// Volumes up to which debug builds check the whole state after each apply.
 #[cfg(debug_assertions)]
@@ -383,7 +386,7 @@ impl State {
         validate::labels("labels", &node.labels)?;
         validate::text("admin_address", &node.admin_address)?;
         let mut node = node.clone();
-        if let Some(told) = self.attacher_labels.get(&node.name) {
+        if let Some(told) = self.topology.attacher_labels().get(&node.name) {
             for (key, value) in told {
                 // What a node that attaches told never keeps a storage daemon out.
                 if node.labels.len() < validate::LABELS_MAX {
@@ -397,10 +400,7 @@ impl State {
             .filter(|n| n.id != node.id)
             .cloned()
         {
-            let disks = self
-                .node_disks
-                .range((other.id, DiskId([0; 16]))..=(other.id, DiskId([0xff; 16])));
-            let count = disks.count();
+            let count = self.disks_of(other.id).count();
             if count > 0 {
                 return Err(Refusal::exists(format!(
                     "name: {} is the name of node {}, which still has {count} disks; start the \
@@ -410,21 +410,19 @@ impl State {
                 )));
             }
             self.move_users(&other, node.id)?;
-            self.forget_node(&other);
+            self.topology.remove_node(other.id);
         }
-        self.insert_node(node.clone());
+        self.topology.insert_node(node.clone());
         Ok(Answer::Node(node))
     }
 
-    /// Labels that were told of it stay for the next node of its name.
-    fn forget_node(&mut self, node: &Node) {
-        self.nodes.remove(&node.id);
-        self.services.remove(&Part::Node(node.id));
-        self.node_by_name.remove(&node.name);
-    }
-
     fn remove_node(&mut self, id: NodeId) -> Response {
-        let node = self.nodes.get(&id).ok_or_else(|| no_such_node(id))?.clone();
+        let node = self
+            .topology
+            .nodes()
+            .get(&id)
+            .ok_or_else(|| no_such_node(id))?
+            .clone();
         if self.has_disks(id) {
             return Err(Refusal::precondition(format!(
                 "node {} still has disks; remove them with `ashlar disk remove` first",
@@ -438,24 +436,16 @@ impl State {
                 node.name
             )));
         }
-        self.forget_node(&node);
-        self.attacher_labels.remove(&node.name);
+        self.topology.remove_node(id);
+        self.topology.remove_attacher_labels(&node.name);
         Ok(Answer::Done)
-    }
-
-    pub(super) fn insert_node(&mut self, node: Node) {
-        let (id, name) = (node.id, node.name.clone());
-        if let Some(old) = self.nodes.insert(id, node) {
-            self.node_by_name.remove(&old.name);
-        }
-        self.node_by_name.insert(name, id);
     }
 
     pub(super) fn register_disk(&mut self, disk: &Disk) -> Response {
         if disk.id.is_nil() {
             return Err(Refusal::invalid("disk_id: must not be zero"));
         }
-        if !self.nodes.contains_key(&disk.node) {
+        if !self.topology.nodes().contains_key(&disk.node) {
             return Err(Refusal::precondition(format!(
                 "node_id: node {} is not registered; register the node first",
                 disk.node
@@ -464,23 +454,20 @@ impl State {
         validate::text("path", &disk.path)?;
         validate::text("data_address", &disk.data_address)?;
         validate::labels("labels", &disk.labels)?;
-        if self.disks.get(&disk.id) == Some(disk) {
+        if self.topology.disks().get(&disk.id) == Some(disk) {
             return Ok(Answer::Disk(disk.clone()));
         }
-        if let Some(old) = self.disks.insert(disk.id, disk.clone()) {
-            self.node_disks.remove(&(old.node, old.id));
-        }
-        self.node_disks.insert((disk.node, disk.id));
+        self.topology.insert_disk(disk.clone());
         self.note(Change::Disk(disk.id));
         Ok(Answer::Disk(disk.clone()))
     }
 
     fn remove_disk(&mut self, id: DiskId) -> Response {
-        let Some(disk) = self.disks.get(&id) else {
+        if self.disk(id).is_none() {
             return Err(Refusal::not_found(format!(
                 "disk {id} does not exist; see `ashlar disk list`"
             )));
-        };
+        }
         let replicas = self.disk_use(id).replicas;
         if replicas > 0 {
             return Err(Refusal::precondition(format!(
@@ -488,10 +475,10 @@ impl State {
                  evacuate` first"
             )));
         }
-        self.node_disks.remove(&(disk.node, id));
-        self.disks.remove(&id);
-        self.generations.remove(&id);
-        self.cordon_removed(id);
+        self.topology.remove_disk(id);
+        if self.level().0 >= REMEMBERS_REMOVED {
+            self.topology.cordon_removed(id);
+        }
         // What it still has to drop stays known: removed disks return, and only this tells what they had from volumes that metadata lost.
         self.bound_remains();
         Ok(Answer::Done)
@@ -500,7 +487,7 @@ impl State {
     /// Most removed disks never return: beyond a number of replicas what the oldest of them had is forgotten.
     fn bound_remains(&mut self) {
         let all = self.garbage.keys();
-        let removed = all.filter(|(disk, _)| !self.disks.contains_key(disk));
+        let removed = all.filter(|(disk, _)| !self.topology.disks().contains_key(disk));
         let removed: Vec<_> = removed.copied().collect();
         let surplus = removed.len().saturating_sub(validate::REMAINS_MAX);
         for key in &removed[..surplus] {
@@ -520,30 +507,29 @@ impl State {
                 pool.name
             )));
         }
-        if pool.id.is_nil() || self.pools.contains_key(&pool.id) {
+        if pool.id.is_nil() || self.topology.pools().contains_key(&pool.id) {
             return Err(Refusal::internal("pool_id: must be a new id"));
         }
-        self.pools.insert(pool.id, pool.clone());
-        self.pool_by_name.insert(pool.name.clone(), pool.id);
+        self.topology.insert_pool(pool.clone());
         Ok(Answer::Pool(pool.clone()))
     }
 
     fn update_pool(&mut self, name: &str, spec: &PoolSpec) -> Response {
         validate::pool_spec(spec)?;
-        let id = *self
-            .pool_by_name
-            .get(name)
-            .ok_or_else(|| no_such_pool(name))?;
-        let pool = self.pools.get_mut(&id).ok_or_else(|| no_such_pool(name))?;
-        pool.spec = spec.clone();
-        Ok(Answer::Pool(pool.clone()))
+        let pool = self.pool_by_name(name).ok_or_else(|| no_such_pool(name))?;
+        let pool = Pool {
+            spec: spec.clone(),
+            ..pool.clone()
+        };
+        self.topology.insert_pool(pool.clone());
+        Ok(Answer::Pool(pool))
     }
 
     fn delete_pool(&mut self, name: &str) -> Response {
-        let id = *self
-            .pool_by_name
-            .get(name)
-            .ok_or_else(|| no_such_pool(name))?;
+        let id = self
+            .pool_by_name(name)
+            .ok_or_else(|| no_such_pool(name))?
+            .id;
         let volumes = self.pool_use(id).volumes;
         if volumes > 0 {
             return Err(Refusal::precondition(format!(
@@ -559,10 +545,8 @@ impl State {
                  first (`ashlar volume migrate`)"
             )));
         }
-        self.pools.remove(&id);
-        self.flatten_policies.remove(&id);
+        self.topology.remove_pool(id);
         self.trash.retentions.remove(&id);
-        self.pool_by_name.remove(name);
         Ok(Answer::Done)
     }
 

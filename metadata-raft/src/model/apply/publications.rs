@@ -114,7 +114,7 @@ impl State {
                 labels: attacher.labels.clone(),
                 admin_address: String::new(),
             });
-        let before = self.attacher_labels.get(&attacher.name);
+        let before = self.topology.attacher_labels().get(&attacher.name);
         for (key, value) in &attacher.labels {
             let own = node.labels.get(key);
             let told = before.and_then(|labels| labels.get(key));
@@ -130,13 +130,13 @@ impl State {
 
     /// Nodes that said that they attach volumes.
     pub fn attachers(&self) -> impl Iterator<Item = &Node> {
-        let names = self.attacher_labels.keys();
+        let names = self.topology.attacher_labels().keys();
         names.filter_map(move |name| self.node_by_name(name))
     }
 
     /// Whether registering an attacher would change nothing.
     pub fn knows_attacher(&self, attacher: &Attacher) -> bool {
-        let told = self.attacher_labels.get(&attacher.name);
+        let told = self.topology.attacher_labels().get(&attacher.name);
         let mut labels = attacher.labels.iter();
         self.node_by_name(&attacher.name) == Some(&self.attacher_node(attacher))
             && labels.all(|(k, v)| told.and_then(|told| told.get(k)) == Some(v))
@@ -146,7 +146,8 @@ impl State {
         validate::name("name", &attacher.name)?;
         validate::text("admin_address", &attacher.address)?;
         let mut told = self
-            .attacher_labels
+            .topology
+            .attacher_labels()
             .get(&attacher.name)
             .cloned()
             .unwrap_or_default();
@@ -163,8 +164,8 @@ impl State {
                 node.name
             )));
         }
-        self.attacher_labels.insert(node.name.clone(), told);
-        self.insert_node(node.clone());
+        self.topology.set_attacher_labels(node.name.clone(), told);
+        self.topology.insert_node(node.clone());
         Ok(Answer::Node(node))
     }
 

@@ -16,9 +16,8 @@ use ashlar_proto::limits::Limits;
 
 use super::sharing::Sharing;
 use super::snapshots::busy;
-use crate::model::cluster::{Disk, PoolSpec};
+use crate::model::cluster::{Disk, PoolSpec, Service};
 use crate::model::command::{Answer, CreateVolume, OpenVolume, Response, SPLIT_LEVEL};
-use crate::model::drain::Service;
 use crate::model::refusal::Refusal;
 use crate::model::volume::{AttachMode, Attachment, Replica, Volume, share_bytes};
 use crate::model::{State, validate};

@@ -31,8 +31,7 @@ pub use self::replicas::{
 };
 pub use self::snapshots::{CommitSnapshot, NewSnapshot, ReserveSnapshots};
 pub use self::volume::{CloneVolume, CreateVolume, LabelVolume, LimitsChange, ModifyVolume};
-use super::cluster::{Disk, FlattenPolicy, Node, Pool, PoolSpec};
-use super::drain::{Part, Service};
+use super::cluster::{Disk, FlattenPolicy, Node, Part, Pool, PoolSpec, Service};
 use super::mirror::{self, MirrorChange};
 use super::recovery::RestoreStep;
 use super::refusal::Refusal;

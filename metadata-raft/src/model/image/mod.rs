@@ -23,9 +23,8 @@ use serde::{Deserialize, Serialize};
 use super::apply::force_promote::Promotion;
 use super::apply::migration::Migration;
 use super::apply::sharing::Sharing;
-use super::cluster::{Disk, FlattenPolicy, Labels, Node, Pool};
+use super::cluster::{Disk, FlattenPolicy, Labels, Node, Part, Pool, Service};
 use super::dedup::Remembered;
-use super::drain::{Part, Service};
 use super::invariants::check_volume;
 use super::mirror::Mirror;
 use super::schedule::Schedule;
@@ -127,22 +126,16 @@ pub(super) fn decode(version: u32, bytes: &[u8]) -> Result<(Record, usize), Imag
 }
 
 impl State {
-    /// What a snapshot needs of the state: the derived indexes are left out, volumes are shared.
+    /// What a snapshot needs of the state: the volume indexes are left out, volumes are shared.
     pub fn for_image(&self) -> Self {
         Self {
             cluster: self.cluster,
-            nodes: self.nodes.clone(),
-            disks: self.disks.clone(),
-            generations: self.generations.clone(),
-            pools: self.pools.clone(),
+            topology: self.topology.clone(),
             volumes: self.volumes.clone(),
             snapshots: self.snapshots.clone(),
             garbage: self.garbage.clone(),
             answers: self.answers.clone(),
-            attacher_labels: self.attacher_labels.clone(),
-            flatten_policies: self.flatten_policies.clone(),
             schedules: self.schedules.clone(),
-            services: self.services.clone(),
             promotions: self.promotions.clone(),
             scrubs: self.scrubs.clone(),
             scrub_checkpoints: self.scrub_checkpoints.clone(),
@@ -178,13 +171,16 @@ impl State {
             Ok(())
         };
         put(Record::Cluster(self.cluster))?;
-        self.nodes
+        self.topology
+            .nodes()
             .values()
             .try_for_each(|n| put(Record::Node(n.clone())))?;
-        self.disks
+        self.topology
+            .disks()
             .values()
             .try_for_each(|d| put(Record::Disk(d.clone())))?;
-        self.pools
+        self.topology
+            .pools()
             .values()
             .try_for_each(|p| put(Record::Pool(p.clone())))?;
         self.volumes
@@ -196,19 +192,22 @@ impl State {
         self.answers
             .iter()
             .try_for_each(|a| put(Record::Answer(a.clone())))?;
-        self.attacher_labels
+        self.topology
+            .attacher_labels()
             .iter()
             .try_for_each(|(n, l)| put(Record::AttacherLabels(n.clone(), l.clone())))?;
         self.snapshots
             .iter()
             .try_for_each(|s| put(Record::Snapshot(s.clone())))?;
-        self.flatten_policies
+        self.topology
+            .flatten_policies()
             .iter()
             .try_for_each(|(p, f)| put(Record::FlattenPolicy(*p, *f)))?;
         self.schedules
             .iter()
             .try_for_each(|s| put(Record::Schedule(s.clone())))?;
-        self.services
+        self.topology
+            .services()
             .iter()
             .try_for_each(|(p, s)| put(Record::Service(*p, *s)))?;
         self.promotions
@@ -244,7 +243,8 @@ impl State {
         self.absent
             .iter()
             .try_for_each(|(v, a)| put(Record::Absent(*v, a.clone())))?;
-        self.generations
+        self.topology
+            .generations()
             .iter()
             .try_for_each(|(d, g)| put(Record::Generation(*d, *g)))?;
         self.floors.records().try_for_each(&mut put)?;
@@ -306,18 +306,9 @@ impl State {
     pub(super) fn restore(&mut self, record: Record) -> Result<(), ImageError> {
         match record {
             Record::Cluster(id) => self.cluster = id,
-            Record::Node(node) => {
-                self.node_by_name.insert(node.name.clone(), node.id);
-                self.nodes.insert(node.id, node);
-            }
-            Record::Disk(disk) => {
-                self.node_disks.insert((disk.node, disk.id));
-                self.disks.insert(disk.id, disk);
-            }
-            Record::Pool(pool) => {
-                self.pool_by_name.insert(pool.name.clone(), pool.id);
-                self.pools.insert(pool.id, pool);
-            }
+            Record::Node(node) => self.topology.insert_node(node),
+            Record::Disk(disk) => self.topology.insert_disk(disk),
+            Record::Pool(pool) => self.topology.insert_pool(pool),
             Record::Volume(volume) => {
                 // Before the indexes count with its numbers.
                 check_volume(&volume).map_err(ImageError::Inconsistent)?;
@@ -331,15 +322,15 @@ impl State {
             }
             Record::Answer(answer) => self.answers.insert(answer),
             Record::AttacherLabels(node, labels) => {
-                self.attacher_labels.insert(node, labels);
+                self.topology.set_attacher_labels(node, labels);
             }
             Record::Snapshot(snapshot) => self.snapshots.insert(Arc::unwrap_or_clone(snapshot)),
             Record::FlattenPolicy(pool, policy) => {
-                self.flatten_policies.insert(pool, policy);
+                self.topology.set_flatten_policy(pool, policy);
             }
             Record::Schedule(schedule) => self.schedules.insert(schedule),
             Record::Service(part, service) => {
-                self.services.insert(part, service);
+                self.topology.set_service(part, service);
             }
             Record::Promotion(volume, promotion) => {
                 self.promotions.entry(volume).or_default().push(promotion);
@@ -360,7 +351,7 @@ impl State {
             Record::Sharing(volume, sharing) => self.put_sharing(volume, sharing),
             Record::Absent(volume, client) => self.put_absent(volume, Some(client)),
             Record::Generation(disk, generation) => {
-                self.generations.insert(disk, generation);
+                self.topology.raise_generation(disk, generation);
             }
             Record::Floor(volume, floor) => self.floors.restore(volume, floor),
             Record::LinkFloor(clone, floor) => self.floors.restore_link(clone, floor),

@@ -123,7 +123,8 @@ impl State {
         }
         // A new replica there would start with the former one's data.
         if let Some(disk) = self
-            .disks
+            .topology
+            .disks()
             .keys()
             .find(|d| self.garbage.contains_key(&(**d, create.volume)))
         {

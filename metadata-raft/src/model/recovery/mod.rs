@@ -495,7 +495,11 @@ fn outcome(id: VolumeId, candidate: &Candidate<'_>) -> Outcome {
 
 /// The pool by name, which is made if there is none.
 fn pool_of(state: &mut State, sources: &Sources<'_>) -> PoolId {
-    let known = state.pools.values().find(|p| p.name == sources.pool);
+    let known = state
+        .topology
+        .pools()
+        .values()
+        .find(|p| p.name == sources.pool);
     if let Some(pool) = known {
         return pool.id;
     }
@@ -504,7 +508,7 @@ fn pool_of(state: &mut State, sources: &Sources<'_>) -> PoolId {
         name: sources.pool.to_owned(),
         spec: PoolSpec::default(),
     };
-    state.pools.insert(pool.id, pool);
+    state.topology.insert_pool(pool);
     sources.pool_id
 }
 
@@ -571,17 +575,19 @@ fn snapshots_of(
 /// Disks that no daemon has registered get a place in the cluster, so that their replicas are replaced like any lost ones.
 fn add_missing_disks(state: &mut State, volume: &Volume) {
     for id in volume.disks() {
-        if state.disks.contains_key(&id) {
+        if state.topology.disks().contains_key(&id) {
             continue;
         }
         // An identity that no node makes for itself.
         let node = NodeId([0xff; 16]);
-        state.nodes.entry(node).or_insert_with(|| Node {
-            id: node,
-            name: MISSING_NODE_NAME.to_owned(),
-            labels: BTreeMap::new(),
-            admin_address: String::new(),
-        });
+        if state.node(node).is_none() {
+            state.topology.insert_node(Node {
+                id: node,
+                name: MISSING_NODE_NAME.to_owned(),
+                labels: BTreeMap::new(),
+                admin_address: String::new(),
+            });
+        }
         let disk = Disk {
             id,
             node,
@@ -591,6 +597,6 @@ fn add_missing_disks(state: &mut State, volume: &Volume) {
             incarnation: Incarnation(0),
             labels: BTreeMap::new(),
         };
-        state.disks.insert(id, disk);
+        state.topology.insert_disk(disk);
     }
 }

@@ -56,7 +56,7 @@ pub(super) fn checked(mut state: State) -> Result<State, ImageError> {
     state.idle.clear();
     state.sharing.clear();
     state.absent.clear();
-    state.generations.clear();
+    state.topology.forget_generations();
     // Replicas may have been dropped and created again since the backup.
     state.floors = Default::default();
     state.rebuilt = Default::default();
@@ -84,28 +84,7 @@ pub(super) fn merged(registered: &State, backup: &State, looked: &Looked) -> Sta
     // M12.
     state.mirrors = Default::default();
     state.level.clone_from(&registered.level);
-    let mut renamed = BTreeMap::new();
-    for node in registered.nodes.values() {
-        let before = state.nodes.values().find(|n| n.name == node.name);
-        if let Some(id) = before.map(|n| n.id).filter(|id| *id != node.id) {
-            // The daemon lost its data directory: it is the same machine.
-            state.nodes.remove(&id);
-            renamed.insert(id, node.id);
-        }
-        state.nodes.insert(node.id, node.clone());
-    }
-    for disk in state.disks.values_mut() {
-        disk.node = renamed.get(&disk.node).copied().unwrap_or(disk.node);
-    }
-    for disk in registered.disks.values() {
-        state.disks.insert(disk.id, disk.clone());
-    }
-    let nodes = &state.nodes;
-    state.services.retain(|part, _| match part {
-        super::super::Part::Node(id) => nodes.contains_key(id),
-        // Also of one that was removed.
-        super::super::Part::Disk(_) => true,
-    });
+    state.topology.overlay(&registered.topology);
     state
 }
 
@@ -264,12 +243,7 @@ impl State {
     /// Nodes and disks alone, and the key that a new cluster got for tickets.
     pub(super) fn registered(&self) -> Self {
         Self {
-            nodes: self.nodes.clone(),
-            disks: self.disks.clone(),
-            generations: self.generations.clone(),
-            attacher_labels: self.attacher_labels.clone(),
-            node_by_name: self.node_by_name.clone(),
-            node_disks: self.node_disks.clone(),
+            topology: self.topology.registered(),
             tickets: self.tickets.clone(),
             level: self.level.clone(),
             ..Self::default()
@@ -338,15 +312,15 @@ impl State {
 
     fn restore_record(&mut self, record: Record, open: bool) -> Result<(), Refusal> {
         match &record {
-            Record::Node(node) if self.nodes.contains_key(&node.id) => return Ok(()),
-            Record::Node(node) if self.node_by_name.contains_key(&node.name) => {
+            Record::Node(node) if self.topology.nodes().contains_key(&node.id) => return Ok(()),
+            Record::Node(node) if self.node_by_name(&node.name).is_some() => {
                 return Err(Refusal::aborted(format!(
                     "node {} registered during the recovery; restart the recovery",
                     node.name
                 )));
             }
-            Record::Disk(disk) if self.disks.contains_key(&disk.id) => return Ok(()),
-            Record::Pool(pool) if self.pools.contains_key(&pool.id) => return Ok(()),
+            Record::Disk(disk) if self.topology.disks().contains_key(&disk.id) => return Ok(()),
+            Record::Pool(pool) if self.topology.pools().contains_key(&pool.id) => return Ok(()),
             // An answer was lost.
             Record::Volume(volume) if self.volumes.get(&volume.id) == Some(volume) => return Ok(()),
             Record::Volume(volume) if open && self.volumes.contains_key(&volume.id) => {

@@ -539,7 +539,7 @@ proptest! {
         prop_assert_eq!(restored.snapshots, m.state.snapshots);
         prop_assert_eq!(restored.children, m.state.children);
         prop_assert_eq!(restored.unmade_clones, m.state.unmade_clones);
-        prop_assert_eq!(restored.services, m.state.services);
+        prop_assert_eq!(restored.topology.services(), m.state.topology.services());
         prop_assert_eq!(restored.promotions, m.state.promotions);
         prop_assert_eq!(restored.limits, m.state.limits);
         prop_assert_eq!(restored.migrations, m.state.migrations);

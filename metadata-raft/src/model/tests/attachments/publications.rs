@@ -280,7 +280,9 @@ fn a_node_is_removed_when_neither_disks_nor_volumes_are_left_of_it() {
     let epoch = m.volume().epoch.0;
     m.ok(close(1, epoch, false));
     m.ok(remove());
-    assert!(m.state.node_by_name("worker").is_none() && m.state.attacher_labels.is_empty());
+    assert!(
+        m.state.node_by_name("worker").is_none() && m.state.topology.attacher_labels().is_empty()
+    );
     assert_eq!(m.refused(remove()), NotFound);
     assert_eq!(
         m.refused(Operation::RemoveNode(node_id(1))),
@@ -381,8 +383,11 @@ fn an_image_keeps_publications_formats_and_labels_of_attachers() {
     m.state.for_image().write_image(&mut image).unwrap();
     let restored = State::read_image(&mut image.as_slice()).unwrap();
     assert_eq!(restored.volume(VOLUME), m.state.volume(VOLUME));
-    assert_eq!(restored.attacher_labels, m.state.attacher_labels);
-    assert_eq!(restored.attacher_labels.len(), 1);
+    assert_eq!(
+        restored.topology.attacher_labels(),
+        m.state.topology.attacher_labels()
+    );
+    assert_eq!(restored.topology.attacher_labels().len(), 1);
     assert!(restored.answers.iter().eq(m.state.answers.iter()));
 }
 

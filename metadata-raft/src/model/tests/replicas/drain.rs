@@ -127,11 +127,14 @@ fn only_so_many_removed_disks_are_remembered() {
     m.ok(maintenance::second_level());
     let removed = |n: u128| Part::Disk(DiskId(n.to_be_bytes()));
     for n in 0..validate::REMOVED_DISKS_MAX as u128 {
-        m.state.services.insert(removed(n), Service::Cordoned);
+        m.state.topology.set_service(removed(n), Service::Cordoned);
     }
     m.ok(serve(Part::Disk(disk_id(2)), Service::Cordoned));
     m.ok(Operation::RemoveDisk(disk_id(1)));
-    assert_eq!(m.state.services.len(), validate::REMOVED_DISKS_MAX + 1);
+    assert_eq!(
+        m.state.topology.services().len(),
+        validate::REMOVED_DISKS_MAX + 1
+    );
     assert_eq!(m.state.service(removed(0)), Service::InUse, "the oldest");
     assert_eq!(m.state.service(DISK), Service::Cordoned);
 }

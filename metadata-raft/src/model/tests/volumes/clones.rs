@@ -107,7 +107,10 @@ fn image_is_as_good(m: &Machine) {
     assert_eq!(restored.volumes, m.state.volumes);
     assert_eq!(restored.snapshots, m.state.snapshots);
     assert_eq!(restored.children, m.state.children);
-    assert_eq!(restored.flatten_policies, m.state.flatten_policies);
+    assert_eq!(
+        restored.topology.flatten_policies(),
+        m.state.topology.flatten_policies()
+    );
 }
 
 #[test]
