@@ -405,10 +405,7 @@ pub fn check_state(state: &State) -> Check {
         neglected == state.neglected,
         "index of volumes that need maintenance",
     )?;
-    require(
-        state.scrubs.keys().all(|v| state.volumes.contains_key(v)),
-        "a scrub without volume",
-    )?;
+    state.scrubs.check(|id| state.volumes.contains_key(id))?;
     require(
         (state.limits.iter()).all(|(v, l)| state.volumes.contains_key(v) && !l.is_none()),
         "QoS limits are empty or refer to a missing volume",
@@ -427,15 +424,6 @@ pub fn check_state(state: &State) -> Check {
     require(
         drawn.map(|v| &v.id).eq(&state.drawn),
         "index of volumes with local placement",
-    )?;
-    let under_way = state.scrubs.iter().filter(|(_, s)| s.running.is_some());
-    require(
-        under_way.map(|(v, _)| v).eq(&state.scrubbing),
-        "index of running scrubs",
-    )?;
-    require(
-        (state.scrub_checkpoints.keys()).all(|v| state.scrubbing.contains(v)),
-        "a scrub checkpoint without a running scrub",
     )?;
     let listed = state.rebuilds().flat_map(|v| v.all_replicas());
     let listed = listed.filter(|(_, r)| r.state == ReplicaState::Rebuilding);

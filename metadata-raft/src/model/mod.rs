@@ -16,6 +16,7 @@ mod drain;
 mod floors;
 mod image;
 mod invariants;
+mod maintenance;
 pub mod mirror;
 mod rebuilt;
 pub mod recovery;
@@ -38,7 +39,6 @@ use std::sync::Arc;
 use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{ClusterId, DiskId, Epoch, NodeId, PoolId, ReplicaState, VolumeId};
 use ashlar_proto::limits::Limits;
-use ashlar_proto::scrub::ScrubCheckpoint;
 
 pub use self::apply::apply;
 pub use self::apply::force_promote::Promotion;
@@ -68,6 +68,7 @@ pub use self::schedule::{
     AHEAD_MS, BackupTarget, KEEP_MAX, Outcome, Run, Schedule, ScheduleId, Schedules, Target,
     UpdateSchedule,
 };
+use self::scrub::Scrubs;
 pub use self::scrub::{Scrub, ScrubCounts};
 pub use self::snapshot::{Snapshot, SnapshotGroup, SnapshotState, Snapshots};
 pub use self::tickets::{FormerTicketKey, Seed, TicketKey, TicketPolicy, Tickets};
@@ -124,9 +125,7 @@ pub struct State {
     schedules: Schedules,
     /// Replicas that became the truth without being in sync, of volumes that have (or had) such.
     promotions: BTreeMap<VolumeId, Vec<Promotion>>,
-    /// Of volumes of which one was ever wanted.
-    scrubs: BTreeMap<VolumeId, Scrub>,
-    scrub_checkpoints: BTreeMap<VolumeId, ScrubCheckpoint>,
+    scrubs: Scrubs,
     /// Of volumes that have any.
     limits: BTreeMap<VolumeId, Limits>,
     /// Of volumes on their way to another pool.
@@ -163,8 +162,6 @@ pub struct State {
     unmade_clones: BTreeSet<VolumeId>,
     /// Attached volumes that want a replica where they are used.
     drawn: BTreeSet<VolumeId>,
-    /// Volumes with a scrub under way.
-    scrubbing: BTreeSet<VolumeId>,
     /// Replicas of volumes that have (or had) snapshots: what layer lists are sent to.
     layered: BTreeSet<(DiskId, VolumeId)>,
     /// Clones by what they inherit from.
@@ -451,9 +448,7 @@ impl State {
         self.volumes.remove(&volume.id);
         self.snapshots.remove_volume(volume.id);
         self.promotions.remove(&volume.id);
-        self.scrubs.remove(&volume.id);
-        self.scrub_checkpoints.remove(&volume.id);
-        self.scrubbing.remove(&volume.id);
+        self.scrubs.remove(volume.id);
         self.limits.remove(&volume.id);
         self.migrations.remove(&volume.id);
         self.idle.remove(&volume.id);

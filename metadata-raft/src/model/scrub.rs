@@ -5,6 +5,8 @@
 //! - Only the holder ends one, under its epoch and by its number: what a former holder found counts for nothing.
 //! - Only a running scrub has a checkpoint. A delayed or repeated one never replaces a later one.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use ashlar_proto::ids::VolumeId;
 pub use ashlar_proto::scrub::ScrubCounts;
 use ashlar_proto::scrub::{CHECKPOINT_LEVEL, ScrubCheckpoint};
@@ -15,9 +17,6 @@ use super::command::{Answer, EndScrub, Response, SaveScrub};
 use super::refusal::Refusal;
 use super::volume::Volume;
 use super::{State, validate};
-
-/// The feature level from which on daemons care for volumes that have readers.
-const BESIDE_READERS: u32 = 2;
 
 /// The scrubs of a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
@@ -34,10 +33,78 @@ pub struct Scrub {
     pub counts: ScrubCounts,
 }
 
+/// The scrubs of all volumes.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub(super) struct Scrubs {
+    by_volume: BTreeMap<VolumeId, Scrub>,
+    checkpoints: BTreeMap<VolumeId, ScrubCheckpoint>,
+    /// Derived from `by_volume`.
+    running: BTreeSet<VolumeId>,
+}
+
+impl Scrubs {
+    pub(super) fn by_volume(&self) -> &BTreeMap<VolumeId, Scrub> {
+        &self.by_volume
+    }
+
+    pub(super) fn checkpoints(&self) -> &BTreeMap<VolumeId, ScrubCheckpoint> {
+        &self.checkpoints
+    }
+
+    pub(super) fn is_running(&self, volume: VolumeId) -> bool {
+        self.running.contains(&volume)
+    }
+
+    pub(super) fn insert(&mut self, volume: VolumeId, scrub: Scrub) {
+        match scrub.running {
+            Some(_) => self.running.insert(volume),
+            None => self.running.remove(&volume),
+        };
+        self.by_volume.insert(volume, scrub);
+    }
+
+    pub(super) fn remove(&mut self, volume: VolumeId) {
+        self.by_volume.remove(&volume);
+        self.checkpoints.remove(&volume);
+        self.running.remove(&volume);
+    }
+
+    pub(super) fn set_checkpoint(&mut self, volume: VolumeId, checkpoint: ScrubCheckpoint) {
+        self.checkpoints.insert(volume, checkpoint);
+    }
+
+    /// Makes the volume's scrub start from the beginning.
+    pub(super) fn restart(&mut self, volume: VolumeId) {
+        self.checkpoints.remove(&volume);
+    }
+
+    pub(super) fn restart_all(&mut self) {
+        self.checkpoints.clear();
+    }
+
+    /// Checks the invariants and the index; the error names the broken one.
+    pub(super) fn check(&self, exists: impl Fn(&VolumeId) -> bool) -> Result<(), &'static str> {
+        let running = self.by_volume.iter().filter(|(_, s)| s.running.is_some());
+        if !self.by_volume.keys().all(exists) {
+            Err("a scrub without volume")
+        } else if !running.map(|(volume, _)| volume).eq(&self.running) {
+            Err("index of running scrubs")
+        } else if !self.checkpoints.keys().all(|v| self.running.contains(v)) {
+            Err("a scrub checkpoint without a running scrub")
+        } else {
+            Ok(())
+        }
+    }
+}
+
 impl State {
     /// What is known of a volume's scrubs.
     pub fn scrub(&self, volume: VolumeId) -> Scrub {
-        self.scrubs.get(&volume).copied().unwrap_or_default()
+        self.scrubs
+            .by_volume
+            .get(&volume)
+            .copied()
+            .unwrap_or_default()
     }
 
     /// Number of the scrub that is under way; 0: none.
@@ -48,63 +115,14 @@ impl State {
 
     /// Where the running scrub resumes; `None`: none is running, or the feature level is too low.
     pub fn scrub_checkpoint(&self, volume: VolumeId) -> Option<ScrubCheckpoint> {
-        let saved = self.scrub_checkpoints.get(&volume).copied();
-        (self.scrubbing.contains(&volume) && self.level().0 >= CHECKPOINT_LEVEL)
+        let saved = self.scrubs.checkpoints.get(&volume).copied();
+        (self.scrubs.is_running(volume) && self.level().0 >= CHECKPOINT_LEVEL)
             .then(|| saved.unwrap_or_default())
     }
 
     /// Volumes with a scrub under way.
     pub fn scrubbing(&self) -> impl Iterator<Item = VolumeId> {
-        self.scrubbing.iter().copied()
-    }
-
-    /// Whether a storage daemon may hold the volume: nobody writes to it or is about to, and there is something of it on its disks.
-    pub fn may_be_cared_for(&self, volume: &Volume) -> bool {
-        let is_read = !volume.readers.is_empty();
-        self.is_quiet(volume) && (!is_read || self.cares_beside_readers())
-    }
-
-    /// Whether something of a volume is to be rebuilt and somebody has to hold it for that, as nobody writes to it or is about to. What was
-    /// never opened has nothing to rebuild, and who opens it first is to know that.
-    pub fn needs_care(&self, volume: &Volume) -> bool {
-        self.is_quiet(volume) && volume.is_behind()
-    }
-
-    /// Whether nobody writes to a volume: nobody has it or is about to, or who has it is away (R11).
-    fn is_quiet(&self, volume: &Volume) -> bool {
-        volume.is_quiet() || (self.absent(volume.id).is_some() && volume.has_content())
-    }
-
-    /// Whether one may do so beside readers (R10). Members of the first release apply the same log, and would refuse it.
-    pub(super) fn cares_beside_readers(&self) -> bool {
-        self.level().0 >= BESIDE_READERS
-    }
-
-    /// Whether a storage daemon is to hold the volume, as nobody else does.
-    pub fn is_to_be_cared_for(&self, volume: &Volume) -> bool {
-        self.is_to_be_held(volume) || self.is_to_be_opened(volume) || self.is_left_open(volume)
-    }
-
-    /// Whether that takes long: something is to be rebuilt, or to be scrubbed.
-    pub fn is_to_be_held(&self, volume: &Volume) -> bool {
-        let has_work = self.needs_care(volume) || self.scrubbing.contains(&volume.id);
-        has_work && self.may_be_cared_for(volume)
-    }
-
-    /// Whether it only has to be opened and closed: a clone that is to be made independent (C7), or of which somebody has a snapshot to read,
-    /// gets its replicas by that, and a volume that was not closed cleanly is reconciled (R2).
-    pub fn is_to_be_opened(&self, volume: &Volume) -> bool {
-        let is_read = volume.parent.is_some() && !volume.layers.live.is_empty();
-        let is_unmade = !volume.opened_once && (is_read || self.is_to_flatten(volume));
-        let is_unsettled = volume.holder.is_none() && !volume.clean;
-        // Of those who share it one is about to open it.
-        let is_left = self.may_be_cared_for(volume) && self.sharing(volume.id).is_none();
-        is_left && (is_unmade || is_unsettled)
-    }
-
-    pub(super) fn restore_scrub(&mut self, volume: VolumeId, scrub: Scrub) {
-        super::set(&mut self.scrubbing, volume, scrub.running.is_some());
-        self.scrubs.insert(volume, scrub);
+        self.scrubs.running.iter().copied()
     }
 
     /// Changes what is under way, and lets those who watch the volume know.
@@ -113,8 +131,8 @@ impl State {
             return Ok(());
         };
         self.install(Volume::clone(&volume))?;
-        self.restore_scrub(id, scrub);
-        self.scrub_checkpoints.remove(&id);
+        self.scrubs.insert(id, scrub);
+        self.scrubs.restart(id);
         Ok(())
     }
 
@@ -165,7 +183,7 @@ impl State {
         if save.checkpoint.sequence > saved.sequence {
             // The new revision acknowledges the checkpoint through the primary's watch.
             self.install(Volume::clone(&volume))?;
-            self.scrub_checkpoints.insert(save.volume, save.checkpoint);
+            self.scrubs.set_checkpoint(save.volume, save.checkpoint);
         }
         Ok(Answer::Done)
     }

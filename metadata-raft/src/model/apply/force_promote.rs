@@ -232,7 +232,7 @@ impl State {
         for part in &parts {
             self.put_absent(part.volume, None);
             // The scrub has not read the promoted replica.
-            self.scrub_checkpoints.remove(&part.volume);
+            self.scrubs.restart(part.volume);
             self.damage_mirror(part.volume)?;
         }
         for (disk, volume, epoch) in left {

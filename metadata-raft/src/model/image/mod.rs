@@ -138,7 +138,6 @@ impl State {
             schedules: self.schedules.clone(),
             promotions: self.promotions.clone(),
             scrubs: self.scrubs.clone(),
-            scrub_checkpoints: self.scrub_checkpoints.clone(),
             tickets: self.tickets.clone(),
             level: self.level.clone(),
             limits: self.limits.clone(),
@@ -215,9 +214,11 @@ impl State {
             .flat_map(|(v, all)| all.iter().map(move |p| (*v, p)))
             .try_for_each(|(v, p)| put(Record::Promotion(v, p.clone())))?;
         self.scrubs
+            .by_volume()
             .iter()
             .try_for_each(|(v, s)| put(Record::Scrub(*v, *s)))?;
-        self.scrub_checkpoints
+        self.scrubs
+            .checkpoints()
             .iter()
             .try_for_each(|(v, c)| put(Record::ScrubCheckpoint(*v, *c)))?;
         // A cluster that never had any has images that older programs read.
@@ -335,9 +336,9 @@ impl State {
             Record::Promotion(volume, promotion) => {
                 self.promotions.entry(volume).or_default().push(promotion);
             }
-            Record::Scrub(volume, scrub) => self.restore_scrub(volume, scrub),
+            Record::Scrub(volume, scrub) => self.scrubs.insert(volume, scrub),
             Record::ScrubCheckpoint(volume, checkpoint) => {
-                self.scrub_checkpoints.insert(volume, checkpoint);
+                self.scrubs.set_checkpoint(volume, checkpoint);
             }
             Record::Tickets(tickets) => self.tickets = tickets,
             Record::Level(level, release) => self.level = Some((level, release)),

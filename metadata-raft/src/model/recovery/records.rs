@@ -60,7 +60,7 @@ pub(super) fn checked(mut state: State) -> Result<State, ImageError> {
     // Replicas may have been dropped and created again since the backup.
     state.floors = Default::default();
     state.rebuilt = Default::default();
-    state.scrub_checkpoints.clear();
+    state.scrubs.restart_all();
     state.splits.clear();
     let mut image = Vec::new();
     state.write_image(&mut image)?;
@@ -79,7 +79,7 @@ pub(super) fn merged(registered: &State, backup: &State, looked: &Looked) -> Sta
     remains.retain(|(disk, volume), _| !looked.contains_key(disk) && is_deleted(*volume));
     state.answers = Default::default();
     state.promotions.clear();
-    state.scrubs.clear();
+    state.scrubs = Default::default();
     state.trash.entries.clear();
     // M12.
     state.mirrors = Default::default();
