@@ -6,17 +6,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_proto::descriptor::MAX_REPLICAS;
-use ashlar_proto::ids::{DiskId, Epoch, ReplicaState, SnapshotId, SnapshotNumber};
+use ashlar_proto::ids::{Epoch, ReplicaState, SnapshotId, SnapshotNumber};
 
 use super::apply::eviction::check_absent;
 use super::apply::modify::may_go;
-use super::apply::publications::check_uses;
 use super::apply::sharing::check_sharing;
+use super::indexes::VolumeIndexes;
 use super::mirror::check_mirrors;
 use super::snapshot::{Snapshot, SnapshotState, Snapshots};
 use super::trash::check_trash;
 use super::volume::{AttachMode, FormatState, Group, Replica, Volume};
-use super::{DiskUse, PoolUse, State, validate};
+use super::{State, validate};
 
 type Check = Result<(), String>;
 
@@ -320,20 +320,12 @@ fn check_readers(volume: &Volume) -> Check {
 
 /// Checks everything, indexes included: O(size of the state).
 pub fn check_state(state: &State) -> Check {
-    let mut disk_use = BTreeMap::<DiskId, DiskUse>::new();
-    let mut pool_use = BTreeMap::<_, PoolUse>::new();
-    let mut disk_volumes = BTreeSet::new();
-    let mut repairable = BTreeSet::new();
-    let mut layered = BTreeSet::new();
-    let mut children = BTreeSet::new();
-    let mut neglected = BTreeSet::new();
-    let mut unmade = BTreeSet::new();
-    let mut rebuilding = 0;
+    let mut indexes = VolumeIndexes::default();
     for (id, volume) in &state.volumes {
         require(*id == volume.id, "volume stored under the wrong id")?;
         check_volume(volume).map_err(|broken| format!("volume {}: {broken}", volume.name))?;
         require(
-            volume.hidden || state.volume_by_name.get(&volume.name) == Some(id),
+            volume.hidden || state.indexes.by_name(&volume.name) == Some(*id),
             "index of volume names",
         )?;
         check_snapshots_of(&state.snapshots, volume)
@@ -343,11 +335,8 @@ pub fn check_state(state: &State) -> Check {
             state.topology.pools().contains_key(&volume.pool),
             "volume without pool",
         )?;
-        children.extend(volume.parent.map(|p| (p, *id)));
-        neglected.extend(state.needs_care(volume).then_some(*id));
-        unmade.extend((volume.parent.is_some() && !volume.opened_once).then_some(*id));
-        let pool = pool_use.entry(volume.pool).or_default();
-        pool.volumes += 1;
+        indexes.update(volume, true);
+        indexes.set_needs_offline_rebuild(*id, state.needs_care(volume));
         for (_, replica) in volume.all_replicas() {
             require(
                 state.topology.disks().contains_key(&replica.disk),
@@ -357,54 +346,15 @@ pub fn check_state(state: &State) -> Check {
                 !state.garbage.contains_key(&(replica.disk, *id)),
                 "a replica is not garbage",
             )?;
-            let disk = disk_use.entry(replica.disk).or_default();
-            disk.replicas += 1;
-            disk.provisioned_bytes += volume.share_bytes();
-            pool.provisioned_bytes += volume.share_bytes();
-            disk_volumes.insert((replica.disk, *id));
-            if volume.layers.revision > 0 {
-                layered.insert((replica.disk, *id));
-            }
-            if volume.holder.is_some() {
-                match replica.state {
-                    ReplicaState::Stale => drop(repairable.insert((replica.disk, *id))),
-                    ReplicaState::Rebuilding => {
-                        disk.rebuilding += 1;
-                        rebuilding += 1;
-                    }
-                    ReplicaState::InSync => {}
-                }
-            }
         }
     }
     check_sharing(state)?;
     check_absent(state)?;
     check_trash(state)?;
     check_mirrors(state)?;
-    check_uses(state)?;
-    require(
-        state.volume_by_name.len() == state.volumes.values().filter(|v| !v.hidden).count(),
-        "index of volume names",
-    )?;
-    require(disk_use == state.disk_use, "index of disk usage")?;
-    require(pool_use == state.pool_use, "index of pool usage")?;
-    require(
-        disk_volumes == state.disk_volumes,
-        "index of volumes by disk",
-    )?;
-    require(
-        repairable == state.repairable,
-        "index of repairable replicas",
-    )?;
-    require(layered == state.layered, "index of layered replicas")?;
-    require(
-        children == state.children && unmade == state.unmade_clones,
-        "index of clones",
-    )?;
-    require(
-        neglected == state.neglected,
-        "index of volumes that need maintenance",
-    )?;
+    indexes.count_node_uses(state.sharing.values().flat_map(|s| s.nodes()), true);
+    indexes.count_node_uses(state.absent.values().map(|a| a.node), true);
+    require(indexes == state.indexes, "indexes of volumes")?;
     state.scrubs.check(|id| state.volumes.contains_key(id))?;
     require(
         (state.limits.iter()).all(|(v, l)| state.volumes.contains_key(v) && !l.is_none()),
@@ -419,17 +369,6 @@ pub fn check_state(state: &State) -> Check {
     require(
         (state.idle.keys()).all(|v| state.volumes.get(v).is_some_and(|v| state.is_idle(v))),
         "an attached volume is not idle",
-    )?;
-    let drawn = state.volumes.values().filter(|v| v.draws_to().is_some());
-    require(
-        drawn.map(|v| &v.id).eq(&state.drawn),
-        "index of volumes with local placement",
-    )?;
-    let listed = state.rebuilds().flat_map(|v| v.all_replicas());
-    let listed = listed.filter(|(_, r)| r.state == ReplicaState::Rebuilding);
-    require(
-        rebuilding == state.rebuilding && listed.count() == rebuilding as usize,
-        "number of rebuilds",
     )?;
     require(
         state.promotions.iter().all(|(id, all)| {

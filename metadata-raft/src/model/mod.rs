@@ -15,6 +15,7 @@ mod dedup;
 mod drain;
 mod floors;
 mod image;
+mod indexes;
 mod invariants;
 mod maintenance;
 pub mod mirror;
@@ -33,11 +34,11 @@ pub mod validate;
 pub mod view;
 mod volume;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ashlar_platform::planted::{PlantedBug, planted};
-use ashlar_proto::ids::{ClusterId, DiskId, Epoch, NodeId, PoolId, ReplicaState, VolumeId};
+use ashlar_proto::ids::{ClusterId, DiskId, Epoch, NodeId, PoolId, VolumeId};
 use ashlar_proto::limits::Limits;
 
 pub use self::apply::apply;
@@ -61,6 +62,8 @@ pub use self::command::{
 pub use self::dedup::{RecentAnswers, Remembered};
 pub use self::floors::Floors;
 pub use self::image::{IMAGE_VERSION, ImageError};
+use self::indexes::VolumeIndexes;
+pub use self::indexes::{DiskUse, PoolUse};
 pub use self::invariants::{check_state, check_transition};
 pub use self::refusal::{Refusal, RefusalCode};
 pub(crate) use self::schedule::no_such_schedule;
@@ -78,26 +81,6 @@ pub use self::volume::{
     AttachMode, Attachment, Format, FormatState, Group, Parent, Replica, Source, Volume,
     share_bytes,
 };
-
-/// What is derived about a disk from the volumes.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub struct DiskUse {
-    /// Replicas on the disk.
-    pub replicas: u32,
-    /// Sum of the sizes placed on it.
-    pub provisioned_bytes: u64,
-    /// Replicas of attached volumes that are being rebuilt on it.
-    pub rebuilding: u32,
-}
-
-/// What is derived about a pool from the volumes.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub struct PoolUse {
-    /// Volumes in the pool.
-    pub volumes: u32,
-    /// Sum of the volumes' sizes times their replicas.
-    pub provisioned_bytes: u64,
-}
 
 /// What a command changed, for watchers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -146,31 +129,9 @@ pub struct State {
     level: Option<(u32, String)>,
 
     // Derived.
-    volume_by_name: BTreeMap<String, VolumeId>,
-    disk_volumes: BTreeSet<(DiskId, VolumeId)>,
-    /// How often volumes name a node ([`Volume::nodes`], [`Sharing::nodes`], `absent`).
-    node_uses: BTreeMap<NodeId, u32>,
-    /// Stale replicas of attached volumes: what the repair loop looks at.
-    repairable: BTreeSet<(DiskId, VolumeId)>,
-    /// Attached volumes of which replicas are being rebuilt.
-    rebuilds: BTreeSet<VolumeId>,
-    /// Volumes of which replicas have moved, and are still where they were.
-    lingering: BTreeSet<VolumeId>,
-    /// Volumes that somebody has to hold so that they can be rebuilt.
-    neglected: BTreeSet<VolumeId>,
-    /// Clones whose replicas nobody has made yet.
-    unmade_clones: BTreeSet<VolumeId>,
-    /// Attached volumes that want a replica where they are used.
-    drawn: BTreeSet<VolumeId>,
-    /// Replicas of volumes that have (or had) snapshots: what layer lists are sent to.
-    layered: BTreeSet<(DiskId, VolumeId)>,
-    /// Clones by what they inherit from.
-    children: BTreeSet<(Parent, VolumeId)>,
-    /// Grows with every change of `layered`, of a layer list, or of what is to be flattened.
+    indexes: VolumeIndexes,
+    /// Grows with every change of the layered replicas, of a layer list, or of what is to be flattened.
     layers_generation: u64,
-    disk_use: BTreeMap<DiskId, DiskUse>,
-    pool_use: BTreeMap<PoolId, PoolUse>,
-    rebuilding: u32,
     changes: Vec<Change>,
     changes_lost: bool,
 }
@@ -256,7 +217,7 @@ impl State {
 
     /// A volume by its name.
     pub fn volume_by_name(&self, name: &str) -> Option<&Arc<Volume>> {
-        self.volumes.get(self.volume_by_name.get(name)?)
+        self.volumes.get(&self.indexes.by_name(name)?)
     }
 
     /// All volumes, by id, hidden ones included.
@@ -278,40 +239,38 @@ impl State {
 
     /// Volumes in order of name, those after `after`.
     pub fn volumes_by_name_after(&self, after: &str) -> impl Iterator<Item = &Arc<Volume>> {
-        use std::ops::Bound::{Excluded, Unbounded};
-        self.volume_by_name
-            .range::<str, _>((Excluded(after), Unbounded))
-            .filter_map(|(_, id)| self.volumes.get(id))
+        let ids = self.indexes.by_name_after(after);
+        ids.filter_map(|id| self.volumes.get(&id))
     }
 
     /// Volumes with a replica on a disk.
     pub fn volumes_on(&self, disk: DiskId) -> impl Iterator<Item = VolumeId> {
-        range_of(&self.disk_volumes, disk)
+        self.indexes.volumes_on(disk)
     }
 
     /// Attached volumes with a stale replica on a disk.
     pub fn repairable_on(&self, disk: DiskId) -> impl Iterator<Item = VolumeId> {
-        range_of(&self.repairable, disk)
+        self.indexes.repairable_on(disk)
     }
 
     /// Volumes that somebody has to hold so that they can be rebuilt, in the order of identities.
     pub fn neglected(&self) -> impl Iterator<Item = VolumeId> {
-        self.neglected.iter().copied()
+        self.indexes.needs_offline_rebuild()
     }
 
     /// Clones whose replicas nobody has made yet.
     pub fn unmade_clones(&self) -> impl Iterator<Item = VolumeId> {
-        self.unmade_clones.iter().copied()
+        self.indexes.unmade_clones()
     }
 
     /// Whether any attached volume has a stale replica.
     pub fn has_repairable(&self) -> bool {
-        !self.repairable.is_empty()
+        self.indexes.has_repairable()
     }
 
     /// Volumes with a replica on a disk that have (or had) snapshots.
     pub fn layered_on(&self, disk: DiskId) -> impl Iterator<Item = VolumeId> {
-        range_of(&self.layered, disk)
+        self.indexes.layered_on(disk)
     }
 
     /// Differs from an earlier answer if [`Self::layered_on`], any layer list or [`Self::is_to_flatten`] changed since. Not
@@ -334,22 +293,22 @@ impl State {
 
     /// What is placed on a disk.
     pub fn disk_use(&self, disk: DiskId) -> DiskUse {
-        self.disk_use.get(&disk).copied().unwrap_or_default()
+        self.indexes.disk_use(disk)
     }
 
     /// What is placed in a pool.
     pub fn pool_use(&self, pool: PoolId) -> PoolUse {
-        self.pool_use.get(&pool).copied().unwrap_or_default()
+        self.indexes.pool_use(pool)
     }
 
     /// Replicas of attached volumes being rebuilt in the whole cluster.
     pub fn rebuilding(&self) -> u32 {
-        self.rebuilding
+        self.indexes.rebuilding()
     }
 
     /// The volumes of these.
     pub fn rebuilds(&self) -> impl Iterator<Item = &Arc<Volume>> {
-        self.rebuilds.iter().filter_map(|id| self.volumes.get(id))
+        self.indexes.rebuilds().filter_map(|id| self.volume(id))
     }
 
     /// The answer that a request was given, if it is remembered.
@@ -359,8 +318,8 @@ impl State {
 
     /// Volumes of which replicas have moved, and are still where they were ([`Replica::is_succeeded`]).
     pub fn lingering(&self) -> impl Iterator<Item = &Arc<Volume>> {
-        let ids = self.lingering.iter();
-        ids.filter_map(|id| self.volumes.get(id))
+        let ids = self.indexes.has_replaced_replicas();
+        ids.filter_map(|id| self.volume(id))
     }
 
     /// What changed since the last call; `None`: too much to list.
@@ -472,79 +431,8 @@ impl State {
 
     /// Adds or takes away what the derived indexes say of a volume.
     fn index(&mut self, volume: &Volume, add: bool) {
-        let apply = |count: &mut u32| *count = if add { *count + 1 } else { *count - 1 };
-        let share = volume.share_bytes();
-        let mut replica_bytes = 0_u64;
-        for (_, replica) in volume.all_replicas() {
-            let disk_use = self.disk_use.entry(replica.disk).or_default();
-            apply(&mut disk_use.replicas);
-            let bytes = disk_use.provisioned_bytes;
-            disk_use.provisioned_bytes = if add { bytes + share } else { bytes - share };
-            replica_bytes += share;
-            if volume.holder.is_some() && replica.state == ReplicaState::Rebuilding {
-                apply(&mut disk_use.rebuilding);
-                apply(&mut self.rebuilding);
-                set(&mut self.rebuilds, volume.id, add);
-            }
-            if disk_use.replicas == 0 {
-                self.disk_use.remove(&replica.disk);
-            }
-            let key = (replica.disk, volume.id);
-            set(&mut self.disk_volumes, key, add);
-            if volume.holder.is_some() && replica.state == ReplicaState::Stale {
-                set(&mut self.repairable, key, add);
-            }
-            if volume.layers.revision > 0 {
-                set(&mut self.layered, key, add);
-            }
-        }
-        let pool_use = self.pool_use.entry(volume.pool).or_default();
-        apply(&mut pool_use.volumes);
-        let bytes = pool_use.provisioned_bytes;
-        pool_use.provisioned_bytes = if add {
-            bytes + replica_bytes
-        } else {
-            bytes - replica_bytes
-        };
-        if pool_use.volumes == 0 {
-            self.pool_use.remove(&volume.pool);
-        }
-        self.count_uses(volume.nodes(), add);
-        if let Some(parent) = volume.parent {
-            set(&mut self.children, (parent, volume.id), add);
-            if !volume.opened_once {
-                set(&mut self.unmade_clones, volume.id, add);
-            }
-        }
-        if volume.draws_to().is_some() {
-            set(&mut self.drawn, volume.id, add);
-        }
-        let lingers = |group: &Group| group.iter().any(|r| r.is_succeeded(group));
-        if volume.groups.iter().any(lingers) {
-            set(&mut self.lingering, volume.id, add);
-        }
-        let is_neglected = add && self.needs_care(volume);
-        set(&mut self.neglected, volume.id, is_neglected);
-        if volume.hidden {
-            return;
-        }
-        if add {
-            self.volume_by_name.insert(volume.name.clone(), volume.id);
-        } else {
-            self.volume_by_name.remove(&volume.name);
-        }
+        self.indexes.update(volume, add);
+        let is_needed = add && self.needs_care(volume);
+        self.indexes.set_needs_offline_rebuild(volume.id, is_needed);
     }
-}
-
-fn set<T: Ord>(set: &mut BTreeSet<T>, key: T, add: bool) {
-    if add {
-        set.insert(key);
-    } else {
-        set.remove(&key);
-    }
-}
-
-fn range_of(set: &BTreeSet<(DiskId, VolumeId)>, disk: DiskId) -> impl Iterator<Item = VolumeId> {
-    let (low, high) = ((disk, VolumeId([0; 16])), (disk, VolumeId([0xff; 16])));
-    set.range(low..=high).map(|(_, v)| *v)
 }

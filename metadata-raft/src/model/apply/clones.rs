@@ -41,21 +41,12 @@ impl State {
         volume: VolumeId,
         number: Option<SnapshotNumber>,
     ) -> impl Iterator<Item = VolumeId> {
-        let (low, high) = number.map_or((0, u32::MAX), |n| (n.0, n.0));
-        let at = |number| Parent {
-            volume,
-            number: SnapshotNumber(number),
-        };
-        let (low, high) = (
-            (at(low), VolumeId([0; 16])),
-            (at(high), VolumeId([0xff; 16])),
-        );
-        self.children.range(low..=high).map(|(_, child)| *child)
+        self.indexes.clones_of(volume, number)
     }
 
     /// All volumes that inherit from another.
     pub fn clones(&self) -> impl Iterator<Item = VolumeId> {
-        self.children.iter().map(|(_, child)| *child)
+        self.indexes.clones()
     }
 
     /// What a pool says about flattening.

@@ -43,15 +43,17 @@ impl State {
     }
 
     pub(in crate::model) fn put_absent(&mut self, id: VolumeId, client: Option<Attachment>) {
-        self.count_uses(client.iter().map(|a| a.node), true);
+        self.indexes
+            .count_node_uses(client.iter().map(|a| a.node), true);
         let before = match client {
             Some(client) => self.absent.insert(id, client),
             None => self.absent.remove(&id),
         };
-        self.count_uses(before.iter().map(|a| a.node), false);
+        self.indexes
+            .count_node_uses(before.iter().map(|a| a.node), false);
         let volume = self.volumes.get(&id);
         let is_neglected = volume.is_some_and(|v| self.needs_care(v));
-        crate::model::set(&mut self.neglected, id, is_neglected);
+        self.indexes.set_needs_offline_rebuild(id, is_neglected);
     }
 
     pub(in crate::model) fn set_aside(

@@ -95,7 +95,10 @@ impl State {
 
     /// Attached volumes that want a replica where they are used, with that node.
     pub fn drawn(&self) -> impl Iterator<Item = (VolumeId, NodeId)> {
-        let volumes = self.drawn.iter().filter_map(|id| self.volume(*id));
+        let volumes = self
+            .indexes
+            .needs_local_replica()
+            .filter_map(|id| self.volume(id));
         volumes.filter_map(|v| Some((v.id, v.draws_to()?)))
     }
 

@@ -9,8 +9,6 @@
 //!   publication.
 //! - Publications use node names, not ids, because a storage daemon may take over a node.
 
-use std::collections::BTreeMap;
-
 use ashlar_proto::ids::{ClientId, NodeId, VolumeId};
 
 use super::volume::detach_text;
@@ -60,29 +58,18 @@ impl Volume {
 }
 
 impl State {
-    /// Counts nodes that a volume names, or takes them away again.
-    pub(in crate::model) fn count_uses(&mut self, nodes: impl Iterator<Item = NodeId>, add: bool) {
-        for node in nodes {
-            let uses = self.node_uses.entry(node).or_default();
-            *uses = if add { *uses + 1 } else { *uses - 1 };
-            if *uses == 0 {
-                self.node_uses.remove(&node);
-            }
-        }
-    }
-
     /// Whether volumes are used on a node, or published to it.
     pub fn has_volumes(&self, node: &Node) -> bool {
         // A client may go by the identity that the node had before a storage daemon came.
         let ids = [node.id, attacher_id(&node.name)];
-        ids.iter().any(|id| self.node_uses.contains_key(id))
+        ids.iter().any(|id| self.indexes.is_node_used(*id))
     }
 
     /// A node was installed anew, under its old name. Those who use volumes there have their rights by that name, so they go with it: nobody
     /// would find them when the right is taken back, and they could not act for a node that is gone. Every volume is looked at, but seldom.
     pub(in crate::model) fn move_users(&mut self, from: &Node, to: NodeId) -> Result<(), Refusal> {
         // An identity that is made of the name is as good as before.
-        if from.id == attacher_id(&from.name) || !self.node_uses.contains_key(&from.id) {
+        if from.id == attacher_id(&from.name) || !self.indexes.is_node_used(from.id) {
             return Ok(());
         }
         let mut nexts = Vec::new();
@@ -383,20 +370,5 @@ fn mode_text(mode: AttachMode) -> &'static str {
         AttachMode::Exclusive | AttachMode::Lasting | AttachMode::Care => "exclusively",
         AttachMode::ReadOnly => "read-only",
         AttachMode::Shared => "for multi-attach",
-    }
-}
-
-/// The index of nodes that volumes name.
-pub(in crate::model) fn check_uses(state: &State) -> Result<(), String> {
-    let mut uses = BTreeMap::<NodeId, u32>::new();
-    let volumes = state.volumes.values().flat_map(|v| v.nodes());
-    let sharers = state.sharing.values().flat_map(|s| s.nodes());
-    let absent = state.absent.values().map(|a| a.node);
-    for node in volumes.chain(sharers).chain(absent) {
-        *uses.entry(node).or_default() += 1;
-    }
-    match uses == state.node_uses {
-        true => Ok(()),
-        false => Err("index of nodes that volumes reference".to_owned()),
     }
 }

@@ -110,14 +110,14 @@ impl State {
     }
 
     pub(in crate::model) fn put_sharing(&mut self, volume: VolumeId, sharing: Sharing) {
-        self.count_uses(sharing.nodes(), true);
+        self.indexes.count_node_uses(sharing.nodes(), true);
         let before = if sharing.sharers.is_empty() {
             self.sharing.remove(&volume)
         } else {
             self.sharing.insert(volume, sharing)
         };
         if let Some(before) = before {
-            self.count_uses(before.nodes(), false);
+            self.indexes.count_node_uses(before.nodes(), false);
         }
     }
 

@@ -535,17 +535,13 @@ proptest! {
         let mut image = Vec::new();
         m.state.write_image(&mut image).unwrap();
         let restored = State::read_image(&mut image.as_slice()).unwrap();
-        prop_assert_eq!(restored.disk_use, m.state.disk_use);
+        prop_assert_eq!(&restored.indexes, &m.state.indexes);
         prop_assert_eq!(restored.snapshots, m.state.snapshots);
-        prop_assert_eq!(restored.children, m.state.children);
-        prop_assert_eq!(restored.unmade_clones, m.state.unmade_clones);
         prop_assert_eq!(restored.topology.services(), m.state.topology.services());
         prop_assert_eq!(restored.promotions, m.state.promotions);
         prop_assert_eq!(restored.limits, m.state.limits);
         prop_assert_eq!(restored.migrations, m.state.migrations);
         prop_assert_eq!(restored.idle, m.state.idle);
-        prop_assert_eq!(restored.drawn, m.state.drawn);
-        prop_assert_eq!(restored.lingering, m.state.lingering);
         prop_assert_eq!(restored.trash, m.state.trash);
         prop_assert_eq!(restored.absent, m.state.absent);
     }

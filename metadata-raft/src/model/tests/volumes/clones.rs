@@ -106,7 +106,7 @@ fn image_is_as_good(m: &Machine) {
     let restored = State::read_image(&mut image.as_slice()).unwrap();
     assert_eq!(restored.volumes, m.state.volumes);
     assert_eq!(restored.snapshots, m.state.snapshots);
-    assert_eq!(restored.children, m.state.children);
+    assert_eq!(restored.indexes, m.state.indexes);
     assert_eq!(
         restored.topology.flatten_policies(),
         m.state.topology.flatten_policies()

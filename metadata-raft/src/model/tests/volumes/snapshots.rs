@@ -395,7 +395,7 @@ fn a_volume_has_at_most_a_thousand() {
     let restored = State::read_image(&mut image.as_slice()).unwrap();
     assert_eq!(restored.snapshots, m.state.snapshots);
     assert_eq!(restored.volumes, m.state.volumes);
-    assert_eq!(restored.layered, m.state.layered);
+    assert_eq!(restored.indexes, m.state.indexes);
 }
 
 /// Written by the program as it was before snapshots.
