@@ -13,6 +13,8 @@ pub mod scrub;
 #[cfg(test)]
 mod tests;
 
+use std::time::Duration;
+
 use ashlar_proto::ids::{DiskId, VolumeId};
 
 use crate::model::Attachment;
@@ -33,6 +35,11 @@ pub trait DiskView {
     fn holder_lives(&self, holder: &Attachment) -> bool;
     /// Heartbeats arrive, its daemon has the disk, and it does not report failure.
     fn alive(&self, disk: DiskId) -> bool;
+    /// For how long the disk has not been alive, as far as this leader has watched it.
+    /// [`Duration::MAX`] if it reports a failure.
+    fn offline_for(&self, _disk: DiskId) -> Duration {
+        Duration::ZERO
+    }
     /// Whether the daemon of its node said that it does not have the disk: it was taken out, or cannot be opened.
     fn is_gone(&self, disk: DiskId) -> bool;
     /// Whether rebuilds onto the disk get on, as far as heartbeats tell. None does where clients cannot reach a disk that is alive.

@@ -476,6 +476,17 @@ impl DiskView for View<'_> {
         self.liveness.gone.contains(&disk)
     }
 
+    fn offline_for(&self, disk: DiskId) -> Duration {
+        match self.state.disk(disk) {
+            _ if self.alive(disk) => Duration::ZERO,
+            Some(known) if !self.liveness.disk(disk).failed => {
+                let age = self.liveness.disk_age(self.now, known.node, disk);
+                age.unwrap_or_default().min(self.liveness.led_for(self.now))
+            }
+            _ => Duration::MAX,
+        }
+    }
+
     fn rebuilds_run(&self, disk: DiskId) -> bool {
         let told = self.liveness.rebuilds.get(&disk).copied();
         let since = told.max(self.liveness.leading_since);
