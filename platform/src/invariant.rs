@@ -1,7 +1,7 @@
 //! Constant-time invariant checks that stay in release builds.
 //!
 //! Invariants:
-//! - In a debug build a violation panics. In a release build it is logged, counted, and kept for
+//! - In debug builds and in the simulator a violation panics. In a release build it is logged, counted, and kept for
 //!   the thread. The store or session that was running calls [`take_violation`] before it emits
 //!   anything, and fails itself. Other disks and volumes of the process keep working.
 //! - Checks are silent while a mutant is active, because the oracles must detect it on their own.
@@ -14,10 +14,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 #[macro_export]
 macro_rules! invariant {
     ($condition:expr, $statement:literal $(,)?) => {
-        $condition || {
-            $crate::invariant::violate(concat!($statement, " (", file!(), ":", line!(), ")"));
-            false
-        }
+        $crate::invariant::check(
+            $condition,
+            concat!($statement, " (", file!(), ":", line!(), ")"),
+        )
     };
 }
 
@@ -25,13 +25,21 @@ static VIOLATIONS: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
     static PENDING: Cell<Option<&'static str>> = const { Cell::new(None) };
-    static PANICS: Cell<bool> = const { Cell::new(cfg!(debug_assertions)) };
+    static PANICS: Cell<bool> = const { Cell::new(cfg!(any(debug_assertions, feature = "planted-bugs"))) };
 }
 
-/// Records a violation. Use [`invariant!`](crate::invariant!) instead.
-#[cold]
+/// The body of [`invariant!`](crate::invariant!).
+#[inline]
 #[doc(hidden)]
-pub fn violate(statement: &'static str) {
+pub fn check(holds: bool, statement: &'static str) -> bool {
+    if !holds {
+        violate(statement);
+    }
+    holds
+}
+
+#[cold]
+fn violate(statement: &'static str) {
     if crate::mutants::any_planted() {
         return;
     }

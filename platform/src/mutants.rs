@@ -63,6 +63,7 @@ planted_bugs! {
     ComePastUnconfirmed, "W3", "A request begins although it touches a write whose sender may not have the answer.";
     CareEndsSuspicion, "R11", "A daemon flushes what all replicas may have lost of a client that is away.";
     TrustRolledBack, "R12", "A replica whose watermark is below the floor is used like any other.";
+    FlushesForgotten, "R12", "A rebooted replica is accepted without writes that it flushed for this client.";
     ReconcileFromHighest, "R12", "Reconciliation starts at the highest watermark of the replicas.";
     ServeUnsettled, "W6", "A new holder serves before the unanswered writes of other sharers are settled.";
     // The daemon's engine.
@@ -81,6 +82,7 @@ planted_bugs! {
     TombstonesForgotten, "R9", "Tombstones are forgotten whatever the watermark.";
     TailBeforeHomes, "R5", "The log is reused before what it held is durable at home.";
     MergeKeepsOlder, "S7", "Where two layers become one, the lower version of a block wins.";
+    UnreadableIsCorrupt, "R8", "A location that fails three reads is overwritten as corrupt, whatever the error.";
     PagesLeak, "space", "A page that is left is not given back.";
     // Metadata.
     AnyoneChangesReplicas, "R0", "A change of the replicas is made whoever asks, in whatever epoch.";

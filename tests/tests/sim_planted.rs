@@ -80,6 +80,7 @@ const ELSEWHERE: &[(&str, &[PlantedBug])] = &[
             PullBeforeDrain,
             SwitchWithoutFlush,
             LossForgotten,
+            FlushesForgotten,
             CareEndsSuspicion,
             ServeUnsettled,
         ],
@@ -90,7 +91,12 @@ const ELSEWHERE: &[(&str, &[PlantedBug])] = &[
     ),
     (
         "storage-daemon/tests/store/planted.rs",
-        &[AnswerBeforeLog, TailBeforeHomes, PullUndoesNewer],
+        &[
+            AnswerBeforeLog,
+            TailBeforeHomes,
+            PullUndoesNewer,
+            UnreadableIsCorrupt,
+        ],
     ),
     (
         "metadata-raft/src/model/tests/planted.rs",

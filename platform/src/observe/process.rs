@@ -36,11 +36,25 @@ const CERTIFICATE_SECONDS: Metric = Metric::gauge(
     "Time until the process's certificate expires; 0 if expired, absent without TLS",
 );
 
+const INVARIANT_VIOLATIONS: Metric = Metric::counter(
+    "ashlar_invariant_violations_total",
+    Unit::Count,
+    &[],
+    "Failed internal checks; each is a bug, and failed one disk or volume session",
+);
+
 /// The metrics common to all daemons.
-pub const PROCESS: &[Metric] = &[BUILD_INFO, RESIDENT_BYTES, THREADS, CERTIFICATE_SECONDS];
+pub const PROCESS: &[Metric] = &[
+    BUILD_INFO,
+    RESIDENT_BYTES,
+    THREADS,
+    CERTIFICATE_SECONDS,
+    INVARIANT_VIOLATIONS,
+];
 
 pub(super) fn collect(scrape: &Scrape, component: &str, version: &str) {
     scrape.set(&BUILD_INFO, &[component, version], 1_u64);
+    scrape.set(&INVARIANT_VIOLATIONS, &[], crate::invariant::violations());
     if let Some(bytes) = resident_bytes() {
         scrape.set(&RESIDENT_BYTES, &[], bytes);
     }

@@ -16,7 +16,7 @@
 //! | `space` | `Allocator`, `Reclaimer`, `HighWater`, `Discarder`, `Shedder`, `LayoutUpdater` | Manages free pages |
 //! | `contents` | `Contents`, `SectorLoader` | Block lookup, admission and record append |
 //! | `index`, `wal` | `Index`, `SectorCache`, `Wal` | In-memory index and write-ahead log |
-//! | `device` | `IoQueue`, `Syncer`, `SuperblockWriter`, `Pacer` | Disk commands |
+//! | `device` | `IoQueue`, `Rereads`, `Syncer`, `SuperblockWriter`, `Pacer` | Disk commands |
 //!
 //! A *data page* (`home` in identifiers) holds 64 KiB of one layer, and its *sector* holds its
 //! metadata. A *sector block* is 4 KiB of sectors. A *class* is the set of layers that share a
@@ -27,7 +27,7 @@
 //!   survive a process crash, and its staged pages are on the device.
 //! - Durable data is overwritten only after its replacement is durable in the WAL and covered by a
 //!   durable marker.
-//! - A failed write or sync poisons the store. It is never retried.
+//! - A failed write or sync poisons the store. It is never retried. So does a violated invariant.
 //! - Every queue is bounded. Write-back never waits for foreground requests.
 
 mod api;
@@ -56,6 +56,7 @@ pub use listing::accounting::{SpaceOrder, SpacePart, SpaceShare};
 pub(crate) use updates::rebuild::wins_by_version;
 
 use ashlar_platform::clock::Time;
+use ashlar_platform::invariant;
 use ashlar_proto::ids::{BLOCK_SIZE, BlockRange, PAGE_SIZE, VolumeId};
 use ashlar_proto::wire;
 
@@ -162,6 +163,16 @@ impl Store {
     /// Handles one event.
     pub fn step(&mut self, now: Time, event: StoreEvent, out: &mut Vec<StoreCommand>) {
         self.device.now = self.device.now.max(now);
+        self.contents.cache.now = self.device.now;
+        let first = out.len();
+        self.on_event(event, out);
+        if let Some(statement) = invariant::take_violation() {
+            self.on_violation(statement, first, out);
+        }
+    }
+
+    #[inline]
+    fn on_event(&mut self, event: StoreEvent, out: &mut Vec<StoreCommand>) {
         match event {
             StoreEvent::Request { tag, request } => {
                 let is_write = matches!(request, StoreRequest::Write { .. });
@@ -187,7 +198,7 @@ impl Store {
 
     /// When a Tick is needed at the latest.
     pub fn next_deadline(&self) -> Option<Time> {
-        let retry = self.device.io.deadline();
+        let retry = self.device.rereads.deadline();
         match self.phase {
             Phase::Ready => {}
             Phase::Recovering(_) | Phase::Closing(_) => return retry,

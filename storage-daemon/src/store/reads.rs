@@ -159,7 +159,7 @@ impl Reads {
         let mut blocks: SmallVec<[Resolved; 4]> = SmallVec::with_capacity(range.count.into());
         let mut need: SmallVec<[u32; 8]> = SmallVec::new();
         for block in range.blocks() {
-            match contents.resolve(slot, &read, block) {
+            match contents.resolve_for_client(slot, &read, block) {
                 Ok(found) => blocks.push(found),
                 Err(sectors) => {
                     need.push(sectors);
@@ -349,7 +349,7 @@ impl Reads {
             current.snapshot = replica.layers.canonical(read.snapshot);
             let moved = bad.iter().any(|i| {
                 let old = job.blocks[usize::from(*i)];
-                contents.resolve(slot, &current, read.range.first + i) != Ok(old)
+                contents.resolve_for_client(slot, &current, read.range.first + i) != Ok(old)
             });
             if moved {
                 job.parked.attempts += 1;

@@ -15,6 +15,7 @@ mod layers_crash;
 mod limits;
 mod model;
 mod planted;
+mod read_errors;
 mod requests;
 mod semantics;
 mod shedding;

@@ -6,17 +6,22 @@ use ashlar_platform::planted::is_seen;
 use crate::crash::{
     power_cut_at_every_io_of_a_workload, power_cut_at_every_io_of_eager_write_back,
 };
+use crate::read_errors::write_back_outlasts_an_outage_of_any_area;
 use crate::semantics::the_rebuild_merge_takes_the_source_for_older_epochs_and_versions_for_newer;
 
 #[test]
 fn each_is_seen_by_a_test() {
-    let tests: [(PlantedBug, fn()); 3] = [
+    let tests: [(PlantedBug, fn()); 4] = [
         (
             PullUndoesNewer,
             the_rebuild_merge_takes_the_source_for_older_epochs_and_versions_for_newer,
         ),
         (AnswerBeforeLog, power_cut_at_every_io_of_a_workload),
         (TailBeforeHomes, power_cut_at_every_io_of_eager_write_back),
+        (
+            UnreadableIsCorrupt,
+            write_back_outlasts_an_outage_of_any_area,
+        ),
     ];
     for (bug, test) in tests {
         assert!(is_seen(bug, test), "{bug:?}");

@@ -13,6 +13,7 @@
 //! - An acknowledged write stays in the *backlog* until every target has applied it, and no target
 //!   is promoted before that (R7). When the backlog is full, acknowledgements wait for the targets.
 
+use ashlar_platform::invariant;
 use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{BlockRange, Epoch, SnapshotNumber, Version};
 use ashlar_proto::wire::Payload;
@@ -481,7 +482,9 @@ impl WriteTracker {
         };
         slot.responses.applied.insert(peer);
         if !slot.write.is_trim() {
-            replicas.peer_mut(peer).on_applied(slot.write.version);
+            replicas
+                .peer_mut(peer)
+                .on_applied(slot.write.version, slot.durable);
         }
         true
     }
@@ -577,6 +580,13 @@ impl WriteTracker {
         let Some(slot) = self.slots.get_mut(key) else {
             return;
         };
+        let Responses { sent, applied, .. } = slot.responses;
+        if !invariant!(
+            sent.covers(applied),
+            "a replica that applied a write was sent it"
+        ) {
+            return;
+        }
         slot.acknowledged = true;
         let (owner, bytes) = (slot.owner, slot.write.memory_bytes());
         let (g, range, version) = (slot.write.group, slot.write.range, slot.write.version);

@@ -46,6 +46,8 @@ pub struct RollbackCheck {
     listed: bool,
     /// The newest data that the peer acknowledged in its trusted incarnation.
     applied: Version,
+    /// The newest data that the peer acknowledged as durable, which no power loss can take.
+    durable: Version,
 }
 
 impl RollbackCheck {
@@ -57,13 +59,32 @@ impl RollbackCheck {
         self.applied = self.applied.max(version);
     }
 
-    pub fn forget_applied(&mut self) {
-        self.applied = Version::ZERO;
+    /// The newest data that a flush sent now covers.
+    pub fn applied(&self) -> Version {
+        self.applied
+    }
+
+    pub fn on_durable(&mut self, version: Version) {
+        // A response may be older than the end of a membership.
+        self.durable = self.durable.max(version.min(self.applied));
+    }
+
+    pub fn on_restarted(&mut self) {
+        self.applied = self.durable;
+    }
+
+    pub fn forget_data(&mut self) {
+        (self.applied, self.durable) = (Version::ZERO, Version::ZERO);
     }
 
     pub fn detects(&self, reply: &FenceReply, same_incarnation: bool) -> bool {
         let below_floor = reply.watermark < self.floor && (self.listed || reply.suspect);
-        let lost_data = same_incarnation && reply.highest < self.applied;
+        let expected = match same_incarnation {
+            true => self.applied,
+            false if planted(PlantedBug::FlushesForgotten) => Version::ZERO,
+            false => self.durable,
+        };
+        let lost_data = reply.highest < expected;
         (below_floor || lost_data) && !planted(PlantedBug::TrustRolledBack)
     }
 }

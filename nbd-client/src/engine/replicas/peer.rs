@@ -155,6 +155,9 @@ impl Peer {
         }
         if reply.result.is_ok() {
             self.lease_until = self.lease_until.max(cx.lease_expiry(request.sent));
+            if let Purpose::Flush { .. } | Purpose::ExclusionFlush { .. } = request.purpose {
+                self.rollback_check.on_durable(request.applied);
+            }
         }
     }
 
@@ -250,8 +253,15 @@ impl Peer {
     }
 
     /// The peer acknowledged data with this version.
-    pub fn on_applied(&mut self, version: Version) {
+    pub fn on_applied(&mut self, version: Version, is_durable: bool) {
         self.rollback_check.on_applied(version);
+        if is_durable {
+            self.rollback_check.on_durable(version);
+        }
+    }
+
+    pub(super) fn applied(&self) -> Version {
+        self.rollback_check.applied()
     }
 
     /// Takes the response to a probe, and returns whether the replica is as the session left it.
@@ -286,7 +296,7 @@ impl Peer {
             (self.lost, self.corrupt) = (false, false);
         }
         if restarted {
-            self.rollback_check.forget_applied();
+            self.rollback_check.on_restarted();
         }
         if !self.lost {
             self.incarnation = self.reported_incarnation;
@@ -333,7 +343,7 @@ impl Peer {
     /// One membership ended. Unless the peer is active in another group, its history is void.
     pub(super) fn on_membership_ended(&mut self, is_active: bool) {
         // A rebuild may undo a write that only this peer had.
-        self.rollback_check.forget_applied();
+        self.rollback_check.forget_data();
         if !is_active {
             self.failed = false;
             self.lost = false;

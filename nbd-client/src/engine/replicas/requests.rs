@@ -117,6 +117,8 @@ pub(super) struct Outstanding {
     pub sent: Time,
     /// Its share of the send window.
     pub bytes: u32,
+    /// The newest data that the peer had acknowledged when it was sent.
+    pub applied: Version,
     pub purpose: Purpose,
 }
 

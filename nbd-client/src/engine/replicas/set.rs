@@ -476,6 +476,7 @@ impl ReplicaSet {
             peer,
             sent,
             bytes,
+            applied: self.peer(peer).applied(),
             purpose,
         });
         self.peer_mut(peer).connection.on_sent(sent, key, bytes);

@@ -30,6 +30,7 @@ mod views;
 use std::cell::Cell;
 
 use ashlar_platform::clock::Time;
+use ashlar_platform::invariant;
 use ashlar_proto::ids::VolumeId;
 
 use super::api::{SessionCommand, SessionConfig, SessionEvent, SessionStats, StopReason};
@@ -149,6 +150,10 @@ impl Session {
         while self.cx.phase() != Phase::Stopped && rounds < POLL_ROUNDS_MAX && self.cx.take_wake() {
             rounds += 1;
             self.poll();
+        }
+        // The next session fences and reconciles, as after an eviction.
+        if invariant::take_violation().is_some() {
+            self.stop(StopReason::SetAside);
         }
         debug_assert!(rounds < POLL_ROUNDS_MAX, "polling does not converge");
         #[cfg(debug_assertions)]

@@ -10,7 +10,7 @@ use super::{scenarios, sharing};
 
 #[test]
 fn each_is_seen_by_a_test() {
-    let tests: [(PlantedBug, fn()); 9] = [
+    let tests: [(PlantedBug, fn()); 10] = [
         (ReadInFlight, scenarios::a_read_returns_no_write_that_is_not_acknowledged),
         (
             OpenWithoutWait,
@@ -35,6 +35,10 @@ fn each_is_seen_by_a_test() {
         (
             LossForgotten,
             power_loss::whoever_goes_on_for_the_same_users_tells_of_a_loss,
+        ),
+        (
+            FlushesForgotten,
+            power_loss::a_disk_that_reboots_without_what_it_flushed_is_not_recovered,
         ),
         (
             CareEndsSuspicion,

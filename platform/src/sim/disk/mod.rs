@@ -31,6 +31,8 @@ use crate::os::clock::Time;
 const SECTOR: u64 = 512;
 /// errno values as Linux gives them.
 const EIO: i32 = 5;
+/// A medium error.
+const ENODATA: i32 = 61;
 const ENOSPC: i32 = 28;
 const EINVAL: i32 = 22;
 
@@ -380,7 +382,7 @@ impl SimDisk {
         self.durable.flip(offset, bit);
     }
 
-    /// Makes one sector unreadable (EIO) until it is written.
+    /// Makes one sector unreadable (a medium error) until it is written.
     pub fn make_unreadable(&mut self, offset: u64) {
         self.unreadable.insert(offset / SECTOR);
     }
@@ -476,8 +478,11 @@ impl SimDisk {
     fn read(&mut self, offset: u64, length: usize) -> io::Result<Bytes> {
         self.check(offset, length as u64)?;
         let sectors = offset / SECTOR..(offset + length as u64) / SECTOR;
-        if self.fails(self.faults.read_errors) || self.unreadable.range(sectors).next().is_some() {
+        if self.fails(self.faults.read_errors) {
             return Err(io::Error::from_raw_os_error(EIO));
+        }
+        if self.unreadable.range(sectors).next().is_some() {
+            return Err(io::Error::from_raw_os_error(ENODATA));
         }
         Ok(self.visible.read(offset, length))
     }

@@ -139,7 +139,7 @@ fn faults_fail_operations_with_the_errno_of_the_real_ones() {
             .as_ref()
             .unwrap_err()
             .raw_os_error(),
-        Some(EIO)
+        Some(ENODATA)
     );
     write(&mut disk, 5, 0, 9, 4096);
     finish(&mut disk);

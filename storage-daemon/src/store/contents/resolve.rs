@@ -193,6 +193,21 @@ impl Contents {
         }
     }
 
+    /// Like [`Self::resolve`], but a block with unreadable metadata is bad at once. The client
+    /// reads another replica, and nothing is overwritten on that evidence.
+    #[inline]
+    pub(crate) fn resolve_for_client(
+        &mut self,
+        slot: u32,
+        read: &wire::Read,
+        block: u16,
+    ) -> Result<Resolved, u32> {
+        self.cache.is_client_read = true;
+        let found = self.resolve(slot, read, block);
+        self.cache.is_client_read = false;
+        found
+    }
+
     /// The block of the highest version in the layers from the key's down to `floor`.
     #[inline]
     fn resolve_from(&mut self, key: BlockKey, floor: u32) -> Result<Resolved, u32> {

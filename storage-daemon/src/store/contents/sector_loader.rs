@@ -1,20 +1,20 @@
 //! Loading of page metadata into the cache, and the requests parked on it.
 //!
 //! Invariants:
-//! - A sector block is read once for all waiters. A failed read is repeated immediately and then
-//!   after delays, because overwriting it as corrupt loses data.
-//! - A request resumes when each of its blocks has loaded or failed twice. Background work, which
-//!   persists the result, waits until the retries are exhausted.
+//! - A sector block is read once for all waiters. A failed read is repeated at once, and then
+//!   until `Rereads` has a verdict.
+//! - A client read resumes after the second failure, because the client can use another replica.
+//!   All other work waits for the verdict, because it would act on versions that it cannot see.
 
 use bytes::Bytes;
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
 use smallvec::SmallVec;
 
 use super::Contents;
 use crate::format::IO_BLOCK;
-use crate::store::api::{StoreCommand, StoreError};
+use crate::store::api::{StoreCommand, StoreError, StoreRequest};
 use crate::store::device::Device;
-use crate::store::device::io_queue::{IoOwner, RETRIES_MAX};
+use crate::store::device::io_queue::IoOwner;
 use crate::store::index::sector_cache::SectorCache;
 use crate::store::request::{Pending, Staged, respond};
 use crate::store::space::allocator::Allocator;
@@ -22,18 +22,10 @@ use crate::store::space::allocator::Allocator;
 /// Maximum sector blocks that one plan loads at once.
 pub(crate) const SECTORS_MAX: usize = 64;
 
-/// A block that could not be read.
-#[derive(Default)]
-struct Unread {
-    /// Failure count. The first read and its immediate retry count as one.
-    failures: u8,
-    /// A delayed retry is scheduled.
-    waits: bool,
-}
-
 /// The outcome of reading a sector block.
+#[derive(Default)]
 pub(crate) struct Loaded {
-    /// The read succeeded or its retries are exhausted, so background work may use the result.
+    /// The read succeeded or the block is lost, so background work may use the result.
     pub(crate) is_final: bool,
     /// IDs to pass to [`SectorLoader::wake`], in order.
     pub(crate) waiters: SmallVec<[u64; 2]>,
@@ -45,9 +37,11 @@ pub(crate) struct SectorLoader {
     /// Parked requests by ID, each with the number of blocks it still needs.
     parked: FxHashMap<u64, (Pending, u32)>,
     next_id: u64,
-    /// Request IDs by block being read.
+    /// Request IDs by the block that they wait for.
     waiters: FxHashMap<u32, SmallVec<[u64; 2]>>,
-    unread: FxHashMap<u32, Unread>,
+    /// The blocks being read, and whether that is the immediate repeat.
+    reading: FxHashMap<u32, bool>,
+    awaiting_verdict: FxHashSet<u32>,
 }
 
 impl SectorLoader {
@@ -78,23 +72,11 @@ impl SectorLoader {
         block: u32,
         out: &mut Vec<StoreCommand>,
     ) {
-        if cache.contains(block) || self.waiters.contains_key(&block) {
+        if cache.contains(block) || self.reading.contains_key(&block) {
             return;
         }
-        self.waiters.insert(block, SmallVec::new());
+        self.reading.insert(block, false);
         self.read(device, block, out);
-    }
-
-    /// Like [`Self::load`], but ignores a cached read failure. For callers that persist the result.
-    pub(crate) fn reload(
-        &mut self,
-        device: &mut Device,
-        cache: &mut SectorCache,
-        block: u32,
-        out: &mut Vec<StoreCommand>,
-    ) {
-        cache.forget_unread(block);
-        self.load(device, cache, block, out);
     }
 
     fn read(&self, device: &mut Device, block: u32, out: &mut Vec<StoreCommand>) {
@@ -125,14 +107,12 @@ impl SectorLoader {
         self.next_id += 1;
         for block in &blocks {
             self.load(device, &contents.cache, *block, out);
-            if let Some(waiters) = self.waiters.get_mut(block) {
-                waiters.push(id);
-            }
+            self.waiters.entry(*block).or_default().push(id);
         }
         self.parked.insert(id, (p, blocks.len() as u32));
     }
 
-    /// Handles a completed read. Returns `None` if the read is repeated immediately.
+    /// Handles a completed or failed read.
     pub(crate) fn on_read(
         &mut self,
         device: &mut Device,
@@ -140,68 +120,68 @@ impl SectorLoader {
         block: u32,
         bytes: Option<Bytes>,
         out: &mut Vec<StoreCommand>,
-    ) -> Option<Loaded> {
-        if bytes.is_none() {
-            let unread = self.unread.entry(block).or_default();
-            if unread.failures == 0 {
-                unread.failures = 1;
-                self.read(device, block, out);
-                return None;
-            }
+    ) -> Loaded {
+        let was_repeat = self.reading.remove(&block) == Some(true);
+        if bytes.is_none() && !was_repeat {
+            self.reading.insert(block, true);
+            self.read(device, block, out);
+            return Loaded::default();
+        }
+        if bytes.is_some() || !cache.contains(block) {
+            cache.forget_unread(block);
         }
         cache.insert(block, bytes.as_deref(), device.salt);
-        let is_final = bytes.is_some() || self.retries_exhausted(device, cache, block);
-        if is_final {
-            self.unread.remove(&block);
+        if cache.contains(block) {
+            return self.resolve(block);
         }
-        let waiters = self.waiters.remove(&block).unwrap_or_default();
-        Some(Loaded { is_final, waiters })
-    }
-
-    /// Returns true if an unreadable block has no retries left. Otherwise schedules one.
-    fn retries_exhausted(
-        &mut self,
-        device: &mut Device,
-        cache: &mut SectorCache,
-        block: u32,
-    ) -> bool {
-        let unread = self.unread.entry(block).or_default();
-        if unread.waits {
-            return false;
+        if self.awaiting_verdict.insert(block) {
+            let offset = device.geometry.sector_block_offset(block);
+            device.reread(IoOwner::SectorVerdict(block), offset, IO_BLOCK);
         }
-        if unread.failures > RETRIES_MAX {
-            cache.give_up(block, device.now);
-            return true;
-        }
-        unread.failures += 1;
-        unread.waits = true;
-        let offset = device.geometry.sector_block_offset(block);
-        device
-            .io
-            .read_later(device.now, IoOwner::Sector(block), offset, IO_BLOCK);
-        false
-    }
-
-    /// Runs a delayed retry. Returns true if the block is already cached.
-    pub(crate) fn retry(
-        &mut self,
-        device: &mut Device,
-        cache: &mut SectorCache,
-        block: u32,
-        out: &mut Vec<StoreCommand>,
-    ) -> bool {
-        // Another read may have succeeded meanwhile.
-        let Some(unread) = self.unread.get_mut(&block) else {
-            return false;
+        let is_read = |id: &u64| {
+            let parked = self.parked.get(id);
+            parked.is_some_and(|(p, _)| matches!(p.request, StoreRequest::Read { .. }))
         };
-        unread.waits = false;
-        self.reload(device, cache, block, out);
-        // A write may have replaced the block in the meantime.
-        let cached = cache.contains(block);
-        if cached {
-            self.unread.remove(&block);
+        let waiting = self.waiters.remove(&block).unwrap_or_default();
+        let (reads, others): (_, SmallVec<_>) = waiting.into_iter().partition(is_read);
+        if !others.is_empty() {
+            self.waiters.insert(block, others);
         }
-        cached
+        Loaded {
+            is_final: false,
+            waiters: reads,
+        }
+    }
+
+    /// Handles the end of the repeats.
+    pub(crate) fn on_verdict(
+        &mut self,
+        device: &mut Device,
+        cache: &mut SectorCache,
+        block: u32,
+        is_lost: bool,
+        out: &mut Vec<StoreCommand>,
+    ) -> Loaded {
+        self.awaiting_verdict.remove(&block);
+        if is_lost {
+            cache.insert(block, None, device.salt);
+            cache.give_up(block);
+        } else {
+            // The repeat's bytes may be older than a write, so the block is loaded as usual.
+            cache.forget_unread(block);
+            self.load(device, cache, block, out);
+        }
+        match cache.contains(block) {
+            true => self.resolve(block),
+            false => Loaded::default(),
+        }
+    }
+
+    fn resolve(&mut self, block: u32) -> Loaded {
+        Loaded {
+            is_final: true,
+            waiters: self.waiters.remove(&block).unwrap_or_default(),
+        }
     }
 }
 

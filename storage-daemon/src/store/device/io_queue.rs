@@ -1,17 +1,5 @@
-//! I/Os in flight and delayed read retries.
-//!
-//! A device or its transport may fail briefly. Moving or overwriting unreadable data makes the loss
-//! permanent, and no other replica may have that data.
-//!
-//! Invariants:
-//! - Data is recorded as unreadable only after `RETRIES_MAX` delayed retries. Background work waits
-//!   for the retries; requests do not.
-//! - All delays are equal, so the retry queue is ordered by time.
+//! I/Os in flight, and their owners.
 
-use std::collections::VecDeque;
-use std::time::Duration;
-
-use ashlar_platform::clock::Time;
 use ashlar_platform::disk::{DiskCommand, IoToken, Persistence};
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
@@ -20,38 +8,14 @@ use smallvec::smallvec;
 use crate::format::SECTOR;
 use crate::store::api::StoreCommand;
 
-/// Maximum delayed retries of a read.
-pub(crate) const RETRIES_MAX: u8 = 3;
-
-/// Delay before each retry.
-const PAUSE: Duration = Duration::from_millis(300);
-
-struct Retry {
-    at: Time,
-    target: IoOwner,
-    offset: u64,
-    length: usize,
-}
-
-/// Tracks the owner of every I/O in flight, and the scheduled retries.
+/// Tracks the owner of every I/O in flight.
 #[derive(Default)]
 pub(crate) struct IoQueue {
     in_flight: FxHashMap<u64, IoOwner>,
     next_token: u64,
-    retries: VecDeque<Retry>,
 }
 
 impl IoQueue {
-    /// When the next retry is due.
-    pub(crate) fn deadline(&self) -> Option<Time> {
-        self.retries.front().map(|retry| retry.at)
-    }
-
-    /// Number of scheduled retries. They put no load on the device.
-    pub(crate) fn retries_waiting(&self) -> usize {
-        self.retries.len()
-    }
-
     #[inline]
     pub(crate) fn read(
         &mut self,
@@ -72,14 +36,6 @@ impl IoQueue {
     #[inline]
     pub(crate) fn complete(&mut self, token: IoToken) -> Option<IoOwner> {
         self.in_flight.remove(&token.0)
-    }
-
-    /// Removes the next due retry and returns its owner, offset and length.
-    #[inline]
-    pub(crate) fn pop_due_retry(&mut self, now: Time) -> Option<(IoOwner, u64, usize)> {
-        self.deadline().filter(|at| *at <= now)?;
-        let retry = self.retries.pop_front()?;
-        Some((retry.target, retry.offset, retry.length))
     }
 
     #[inline]
@@ -105,17 +61,6 @@ impl IoQueue {
             data: smallvec![data],
         }));
     }
-
-    /// Schedules a retry.
-    pub(crate) fn read_later(&mut self, now: Time, target: IoOwner, offset: u64, length: usize) {
-        let at = now.after(PAUSE);
-        self.retries.push_back(Retry {
-            at,
-            target,
-            offset,
-            length,
-        });
-    }
 }
 
 /// The operation that an I/O belongs to.
@@ -129,6 +74,10 @@ pub(crate) enum IoOwner {
         segment: u32,
     },
     Sector(u32),
+    /// The verdict on a sector block that could not be read.
+    SectorVerdict(u32),
+    /// A repeat of a failed read, or its control read.
+    Reread(u64),
     Superblock,
     Slots,
     Sync,
@@ -151,6 +100,8 @@ impl IoOwner {
             self,
             Self::Read { .. }
                 | Self::Sector(_)
+                | Self::SectorVerdict(_)
+                | Self::Reread(_)
                 | Self::WriteBackRead(_)
                 | Self::Recovery(_)
                 | Self::CoalesceRead(_)

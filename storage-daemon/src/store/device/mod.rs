@@ -3,6 +3,7 @@
 pub(super) mod io_queue;
 
 mod pacing;
+pub(super) mod rereads;
 pub(super) mod superblock;
 pub(super) mod sync;
 
@@ -13,8 +14,9 @@ use bytes::Bytes;
 
 use crate::format::{FORMAT_VERSION, Geometry, IO_BLOCK, Superblock};
 use crate::store::api::{StoreConfig, StoreStats};
-use io_queue::IoQueue;
+use io_queue::{IoOwner, IoQueue};
 use pacing::Pacer;
+use rereads::Rereads;
 use superblock::SuperblockWriter;
 use sync::Syncer;
 
@@ -32,6 +34,7 @@ pub(crate) struct Device {
     /// Highest generation of any page sector.
     pub(crate) sector_generation: u64,
     pub(crate) io: IoQueue,
+    pub(crate) rereads: Rereads,
     pub(crate) sync: Syncer,
     pub(crate) superblock_writer: SuperblockWriter,
     pub(crate) pacer: Pacer,
@@ -48,11 +51,17 @@ impl Device {
             salt: 0,
             sector_generation: 0,
             io: IoQueue::default(),
+            rereads: Rereads::default(),
             sync: Syncer::default(),
             superblock_writer: SuperblockWriter::default(),
             pacer: Pacer::new(config.write_back_stride_min),
             config,
         }
+    }
+
+    /// Repeats a failed read until it succeeds or its data is proved to be lost.
+    pub(crate) fn reread(&mut self, owner: IoOwner, offset: u64, length: usize) {
+        self.rereads.start(self.now, owner, offset, length);
     }
 }
 

@@ -1,10 +1,14 @@
 //! Routing of disk completions, and of the actions that follow a sync.
 
+use std::io;
+
 use ashlar_platform::disk::DiskCompletion;
 use bytes::Bytes;
 
 use crate::store::api::StoreCommand;
+use crate::store::contents::sector_loader::Loaded;
 use crate::store::device::io_queue::IoOwner;
+use crate::store::device::rereads::{Patience, Verdict};
 use crate::store::device::superblock::SuperblockAction;
 use crate::store::device::sync::SyncAction;
 use crate::store::request::respond;
@@ -25,6 +29,9 @@ impl Store {
                 completion.result.map(drop),
             );
         }
+        if let IoOwner::Reread(id) = target {
+            return self.on_reread(id, completion.result, out);
+        }
         let is_write = !target.is_read();
         let bytes = match completion.result {
             Ok(bytes) => Some(bytes),
@@ -38,6 +45,25 @@ impl Store {
             self.device.sync.mark_dirty();
         }
         self.complete(target, bytes, out);
+    }
+
+    fn on_reread(&mut self, id: u64, result: io::Result<Bytes>, out: &mut Vec<StoreCommand>) {
+        let (patience, disk_bytes) = match &self.phase {
+            Phase::Recovering(recovery) => (Patience::Opening, recovery.disk_bytes()),
+            Phase::Closing(_) => (Patience::Closing, self.device.geometry.size_bytes),
+            _ => (Patience::Serving, self.device.geometry.size_bytes),
+        };
+        let device = &mut self.device;
+        device.stats.read_errors += u64::from(result.is_err());
+        let situation = (device.now, disk_bytes, patience);
+        match device
+            .rereads
+            .on_read(situation, &mut device.io, id, result, out)
+        {
+            Verdict::Pending => {}
+            Verdict::Final(owner, bytes) => self.complete(owner, bytes, out),
+            Verdict::DiskFailed(error) => self.poison(&error, out),
+        }
     }
 
     fn complete(&mut self, target: IoOwner, bytes: Option<Bytes>, out: &mut Vec<StoreCommand>) {
@@ -64,7 +90,17 @@ impl Store {
                 bytes,
                 out,
             ),
-            IoOwner::Sector(block) => self.on_sectors_read(block, bytes, out),
+            IoOwner::Sector(block) => {
+                let (device, cache) = (&mut self.device, &mut self.contents.cache);
+                let loaded = self.loader.on_read(device, cache, block, bytes, out);
+                self.on_sectors_loaded(block, loaded, out)
+            }
+            IoOwner::SectorVerdict(block) => {
+                let (device, cache) = (&mut self.device, &mut self.contents.cache);
+                let is_lost = bytes.is_none();
+                let loaded = self.loader.on_verdict(device, cache, block, is_lost, out);
+                self.on_sectors_loaded(block, loaded, out)
+            }
             IoOwner::Superblock => self
                 .device
                 .superblock_writer
@@ -100,21 +136,12 @@ impl Store {
                 bytes,
                 out,
             ),
-            // Handled in `on_disk`, because its errors are not fatal.
-            IoOwner::Discard => {}
+            // Handled in `on_disk`, which has their errors.
+            IoOwner::Discard | IoOwner::Reread(_) => {}
         }
     }
 
-    fn on_sectors_read(&mut self, block: u32, bytes: Option<Bytes>, out: &mut Vec<StoreCommand>) {
-        let Some(loaded) = self.loader.on_read(
-            &mut self.device,
-            &mut self.contents.cache,
-            block,
-            bytes,
-            out,
-        ) else {
-            return;
-        };
+    fn on_sectors_loaded(&mut self, block: u32, loaded: Loaded, out: &mut Vec<StoreCommand>) {
         if loaded.is_final {
             self.on_sectors_resolved(block);
         }
@@ -126,7 +153,7 @@ impl Store {
     }
 
     /// Notifies background work that a sector block is loaded or permanently unreadable.
-    pub(super) fn on_sectors_resolved(&mut self, block: u32) {
+    fn on_sectors_resolved(&mut self, block: u32) {
         self.write_back.on_sectors(&mut self.contents.cache, block);
         self.jobs.coalescer.on_sectors(block);
         self.jobs.flattener.on_sectors(block);

@@ -4,7 +4,6 @@ use std::io;
 
 use crate::store::api::StoreCommand;
 use crate::store::device::Device;
-use crate::store::device::io_queue::IoOwner;
 use crate::store::{Phase, Store};
 
 impl Store {
@@ -99,21 +98,9 @@ impl Store {
         sync.start(io, pacer, *now, self.contents.wal.completed(), out);
     }
 
-    /// Submits the read retries that are due.
     fn pump_retries(&mut self, out: &mut Vec<StoreCommand>) {
-        while let Some((target, offset, length)) = self.device.io.pop_due_retry(self.device.now) {
-            match target {
-                IoOwner::Sector(block) => {
-                    if self
-                        .loader
-                        .retry(&mut self.device, &mut self.contents.cache, block, out)
-                    {
-                        self.on_sectors_resolved(block);
-                    }
-                }
-                _ => self.device.io.read(target, offset, length, out),
-            }
-        }
+        let device = &mut self.device;
+        device.rereads.pump(device.now, &mut device.io, out);
     }
 
     fn pump_recovery(&mut self, out: &mut Vec<StoreCommand>) {

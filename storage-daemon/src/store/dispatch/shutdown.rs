@@ -65,6 +65,22 @@ impl Store {
         }
     }
 
+    /// Fails the store, and withdraws the disk commands that the step appended from `first` on.
+    #[cold]
+    pub(crate) fn on_violation(
+        &mut self,
+        statement: &str,
+        first: usize,
+        out: &mut Vec<StoreCommand>,
+    ) {
+        let emitted = out.split_off(first).into_iter();
+        out.extend(emitted.filter(|command| !matches!(command, StoreCommand::Disk(_))));
+        if !matches!(self.phase, Phase::Failed(_) | Phase::Closed) {
+            let error = io::Error::other(format!("invariant violated: {statement}"));
+            self.poison(&error, out);
+        }
+    }
+
     /// Fail-stop: fails every pending request with `DiskFailed`.
     pub(super) fn poison(&mut self, error: &io::Error, out: &mut Vec<StoreCommand>) {
         let mut tags: Vec<u64> = self
@@ -89,7 +105,7 @@ impl Store {
         for tag in tags {
             respond(out, tag, Err(StoreError::DiskFailed));
         }
-        tracing::error!(%error, "the disk failed; its replicas are unavailable until it is replaced or reopened");
+        tracing::error!(%error, "the disk failed; its replicas are unavailable until it is reopened or replaced");
         out.push(StoreCommand::Poisoned {
             kind: error.kind(),
             message: error.to_string(),

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use ashlar_platform::invariant;
 use ashlar_proto::ids::BLOCKS_PER_PAGE;
 
 /// A page with fewer blocks than this is packed, so a data page above a snapshot is at least half
@@ -59,6 +60,12 @@ impl Packs {
     /// Frees a slot. Returns true if that emptied the pack, whose page the caller must free.
     pub(crate) fn release(&mut self, physical: u32, slot: u8) -> bool {
         let free = self.free.entry(physical).or_default();
+        if !invariant!(
+            *free & 1 << slot == 0 && self.blocks > 0,
+            "a freed pack slot was in use"
+        ) {
+            return false;
+        }
         *free |= 1 << slot;
         self.blocks -= 1;
         let is_empty = *free == u16::MAX;

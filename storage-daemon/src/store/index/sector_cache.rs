@@ -4,8 +4,8 @@
 //! - A cached block matches the disk or is about to be written. Blocks with writes in flight are
 //!   pinned.
 //! - A sector that failed verification stays corrupt until it is rewritten.
-//! - Reads treat an unreadable block as corrupt. Work that would persist that verdict reloads it
-//!   first.
+//! - An unreadable block counts as missing until it is proved to be lost. Only client reads treat
+//!   it as corrupt before that.
 //! - The cache exceeds its budget if one request needs more (a chunk with hundreds of layers).
 
 use std::time::Duration;
@@ -73,8 +73,10 @@ pub(crate) struct SectorCache {
     by_block: FxHashMap<u32, u32>,
     capacity: usize,
     hand: usize,
-    /// Set while somebody looks who is to write what is found: the time. What may yet be read is missing then.
-    pub(crate) doubting: Option<Time>,
+    /// The time of the current event.
+    pub(crate) now: Time,
+    /// Set during the lookups of a client read.
+    pub(crate) is_client_read: bool,
     pub(crate) hits: u64,
     pub(crate) misses: u64,
 }
@@ -88,7 +90,8 @@ impl SectorCache {
             by_block: FxHashMap::default(),
             capacity,
             hand: 0,
-            doubting: None,
+            now: Time(0),
+            is_client_read: false,
             hits: 0,
             misses: 0,
         }
@@ -111,13 +114,13 @@ impl SectorCache {
     }
 
     fn is_doubted(&self, at: u32) -> bool {
-        let Some(now) = self.doubting else {
-            return false;
-        };
-        match self.slots[at as usize].reading {
+        let slot = &self.slots[at as usize];
+        match slot.reading {
             Reading::Done => false,
-            Reading::Failed => true,
-            Reading::GivenUp(at) => at.after(GIVEN_UP_TIME) < now,
+            // Write-back has accepted the verdict.
+            _ if slot.pins > 0 => false,
+            Reading::Failed => !self.is_client_read,
+            Reading::GivenUp(at) => at.after(GIVEN_UP_TIME) < self.now,
         }
     }
 
@@ -236,10 +239,12 @@ impl SectorCache {
         }
     }
 
-    /// A block that could not be read was tried often enough.
-    pub(crate) fn give_up(&mut self, block: u32, now: Time) {
-        if let Some(&at) = self.by_block.get(&block) {
-            self.slots[at as usize].reading = Reading::GivenUp(now);
+    /// Records that an unreadable block is lost.
+    pub(crate) fn give_up(&mut self, block: u32) {
+        if let Some(&at) = self.by_block.get(&block)
+            && self.slots[at as usize].reading != Reading::Done
+        {
+            self.slots[at as usize].reading = Reading::GivenUp(self.now);
         }
     }
 

@@ -38,7 +38,7 @@ use crate::format::{
 use crate::store::api::{StoreCommand, StoreError, StoreIdentity};
 use crate::store::checkpoint::Checkpointer;
 use crate::store::contents::Contents;
-use crate::store::device::io_queue::{IoOwner, RETRIES_MAX};
+use crate::store::device::io_queue::IoOwner;
 use crate::store::device::superblock::SuperblockAction;
 use crate::store::device::sync::SyncAction;
 use crate::store::device::{Device, block_of};
@@ -48,9 +48,6 @@ use slots::{SlotFixes, write_slots};
 
 /// Reads in flight.
 const READS_IN_FLIGHT: u32 = 16;
-
-/// Total retry budget, so that a disk with many bad sectors still opens.
-const RETRIED_MAX: u32 = 64;
 
 /// Bytes of a sequential read.
 const WINDOW: u64 = 1 << 20;
@@ -94,7 +91,7 @@ struct PendingRead {
     id: u64,
     offset: u64,
     length: u64,
-    retries: u8,
+    is_reread: bool,
 }
 
 /// The recovery state machine.
@@ -108,7 +105,6 @@ pub(crate) struct Recovery {
     reads: VecDeque<(u64, u64, u64)>,
     asked: BTreeMap<u64, PendingRead>,
     next_read: u64,
-    retried: u32,
     superblocks: Vec<Superblock>,
     format_error: Option<FormatError>,
     slots: SlotFixes,
@@ -158,6 +154,10 @@ impl Recovery {
         }
     }
 
+    pub(crate) fn disk_bytes(&self) -> u64 {
+        self.disk_bytes
+    }
+
     pub(crate) fn on_repair_written(&mut self) {
         self.outstanding -= 1;
     }
@@ -181,7 +181,7 @@ impl Recovery {
                     id,
                     offset,
                     length,
-                    retries: 0,
+                    is_reread: false,
                 };
                 self.asked.insert(number, asked);
 
@@ -312,9 +312,7 @@ impl Recovery {
                 let mut blocks: Vec<u32> =
                     self.scan.to_fix().map(|p| p / SECTORS_PER_BLOCK).collect();
                 blocks.sort_unstable();
-                // A read failure now would destroy valid neighbouring sectors, so reset the retry
-                // budget.
-                (self.step, self.retried) = (Step::FixRead, 0);
+                self.step = Step::FixRead;
 
                 for same in blocks.chunk_by(|a, b| a == b) {
                     let block = same[0];
@@ -361,15 +359,11 @@ impl Recovery {
         let Some(mut asked) = self.asked.remove(&number) else {
             return;
         };
-        if bytes.is_none() && asked.retries < RETRIES_MAX && self.retried < RETRIED_MAX {
+        if bytes.is_none() && !asked.is_reread {
             let (offset, length) = (asked.offset, asked.length as usize);
-            asked.retries += 1;
-            self.retried += 1;
+            asked.is_reread = true;
             self.asked.insert(number, asked);
-
-            return device
-                .io
-                .read_later(device.now, IoOwner::Recovery(number), offset, length);
+            return device.reread(IoOwner::Recovery(number), offset, length);
         }
         let id = asked.id;
         self.outstanding -= 1;

@@ -2,21 +2,21 @@
 //!
 //! Invariants:
 //! - A failed read is split into single blocks, so a bad sector loses only one.
-//! - A block counts as unreadable only after delayed retries.
+//! - A block counts as unreadable only after the verdict of `Rereads`.
 
 use ashlar_proto::ids::BLOCK_SIZE;
 use bytes::Bytes;
 
 use crate::store::api::StoreCommand;
 use crate::store::device::Device;
-use crate::store::device::io_queue::{IoOwner, IoQueue, RETRIES_MAX};
+use crate::store::device::io_queue::{IoOwner, IoQueue};
 
 /// Data that is being read, contiguous on the disk.
 struct Piece {
     offset: u64,
     blocks: usize,
     data: Option<Bytes>,
-    retries: u8,
+    is_reread: bool,
 }
 
 impl Piece {
@@ -33,7 +33,7 @@ pub(crate) enum Next {
     Nothing,
     /// Its blocks, one by one.
     Singles(Vec<Part>),
-    /// Retry after a delay.
+    /// Repeat it until there is a verdict.
     Again(Part),
 }
 
@@ -56,7 +56,7 @@ impl CopyReads {
                     offset,
                     blocks: 1,
                     data: None,
-                    retries: 0,
+                    is_reread: false,
                 }),
             }
         }
@@ -76,12 +76,12 @@ impl CopyReads {
         };
         let length = p.blocks * BLOCK_SIZE;
         p.data = bytes.filter(|b| b.len() == length);
-        if p.data.is_some() || (p.blocks <= 1 && p.retries == RETRIES_MAX) {
+        if p.data.is_some() || p.is_reread {
             return Next::Nothing;
         }
         let offset = p.offset;
         if p.blocks <= 1 {
-            p.retries += 1;
+            p.is_reread = true;
             self.outstanding += 1;
             return Next::Again((index, offset, length));
         }
@@ -95,7 +95,7 @@ impl CopyReads {
                 offset,
                 blocks: 1,
                 data: None,
-                retries: 0,
+                is_reread: false,
             });
         }
         Next::Singles(singles)
@@ -135,11 +135,7 @@ pub(super) fn read_next(
     match next {
         Next::Nothing => {}
         Next::Singles(parts) => read_parts(&mut device.io, parts, target, out),
-        Next::Again((index, offset, length)) => {
-            device
-                .io
-                .read_later(device.now, target(index), offset, length)
-        }
+        Next::Again((index, offset, length)) => device.reread(target(index), offset, length),
     }
 }
 

@@ -280,7 +280,7 @@ impl Flattener {
         out: &mut Vec<StoreCommand>,
     ) {
         let (number, slot, chunk) = at;
-        match plan_chunk(device.now, contents, slot, chunk) {
+        match plan_chunk(contents, slot, chunk) {
             Plan::Done => {
                 let next = chunk.saturating_add(1);
                 contents.index.set_flatten(slot, Flatten::Chunk(next));
@@ -299,7 +299,7 @@ impl Flattener {
             }
             Plan::Sectors(blocks) => {
                 for block in &blocks {
-                    loader.reload(device, &mut contents.cache, *block, out);
+                    loader.load(device, &contents.cache, *block, out);
                 }
                 self.step = Some((number, slot, chunk, Step::Sectors(blocks)));
             }
@@ -363,7 +363,7 @@ impl Flattener {
                 layer,
                 page,
             };
-            let Ok(blocks) = inherited_blocks(device.now, contents, key) else {
+            let Ok(blocks) = inherited_blocks(contents, key) else {
                 continue;
             };
             let same: Blocks = blocks.into_iter().filter(|b| planned.contains(b)).collect();
@@ -413,14 +413,9 @@ fn has_space_for(allocator: &Allocator, replica: &Replica) -> bool {
 }
 
 /// The blocks of a page that are inherited; or sectors to read first.
-fn inherited_blocks(
-    now: Time,
-    contents: &mut Contents,
-    page: PageKey,
-) -> Result<Blocks, SmallVec<[u32; 4]>> {
+fn inherited_blocks(contents: &mut Contents, page: PageKey) -> Result<Blocks, SmallVec<[u32; 4]>> {
     let mut blocks = Blocks::new();
     let mut need: SmallVec<[u32; 4]> = SmallVec::new();
-    contents.cache.doubting = Some(now);
     for index in 0..BLOCKS_PER_PAGE as u8 {
         let key = page.block(index);
         match inherited_block(contents, key) {
@@ -429,7 +424,6 @@ fn inherited_blocks(
             Err(sectors) => need.push(sectors),
         }
     }
-    contents.cache.doubting = None;
     if need.is_empty() {
         Ok(blocks)
     } else {
@@ -448,7 +442,7 @@ fn inherited_block(contents: &mut Contents, key: BlockKey) -> Result<Option<Reso
     Ok(found.then_some(Resolved { batch, ..inherited }))
 }
 
-fn plan_chunk(now: Time, contents: &mut Contents, slot: u32, chunk: u32) -> Plan {
+fn plan_chunk(contents: &mut Contents, slot: u32, chunk: u32) -> Plan {
     let Some(replica) = contents.index.by_slot(slot) else {
         return Plan::Done;
     };
@@ -470,7 +464,7 @@ fn plan_chunk(now: Time, contents: &mut Contents, slot: u32, chunk: u32) -> Plan
             layer,
             page,
         };
-        match inherited_blocks(now, contents, key) {
+        match inherited_blocks(contents, key) {
             Err(sectors) => need.extend(sectors),
             Ok(blocks) if blocks.is_empty() => {}
             Ok(_)

@@ -7,6 +7,8 @@
 //! - A page being discarded counts as available but not as free.
 //! - `fresh` and `due` are subsets of `free`.
 
+use ashlar_platform::invariant;
+
 /// While one part in so many of a disk is free, pages may be copied that could stay where they are. Clients must not lack the rest.
 const SPARE_PART: u32 = 8;
 
@@ -147,8 +149,9 @@ impl Allocator {
     }
 
     pub(crate) fn unreserve(&mut self) {
-        debug_assert!(self.reserved > 0);
-        self.reserved = self.reserved.saturating_sub(1);
+        if invariant!(self.reserved > 0, "a released reservation exists") {
+            self.reserved -= 1;
+        }
     }
 
     /// A page that was not promised to anybody.
@@ -200,14 +203,13 @@ impl Allocator {
     }
 
     fn set_free(&mut self, page: u32) {
-        debug_assert!(page < self.high_water);
-        let (word, bit) = (page as usize / 64, page % 64);
-        if let Some(w) = self.free.get_mut(word) {
-            debug_assert!(*w & (1 << bit) == 0, "page {page} released twice");
-            if *w & (1 << bit) == 0 {
-                *w |= 1 << bit;
-                self.free_count += 1;
-            }
+        let (word, bit) = (page as usize / 64, 1 << (page % 64));
+        if invariant!(
+            page < self.high_water && self.free[word] & bit == 0,
+            "a freed page was in use"
+        ) {
+            self.free[word] |= bit;
+            self.free_count += 1;
         }
     }
 

@@ -643,3 +643,19 @@ fn a_log_that_has_no_room_for_its_replicas_ends_its_disk_alone() {
     assert_eq!(rig.replies.len(), WRITES as usize);
     assert_eq!(rig.replies.last(), Some(&Err(StoreError::DiskFailed)));
 }
+
+#[test]
+fn a_violated_invariant_fails_the_store_before_it_writes() {
+    let mut rig = Rig::new();
+    let request = write_of(0, 1, 1, 0);
+    rig.step(StoreEvent::Request { tag: 1, request });
+    ashlar_platform::invariant::as_in_release(|| {
+        // The write has made one reservation.
+        rig.store.contents.allocator.unreserve();
+        rig.store.contents.allocator.unreserve();
+        rig.step(StoreEvent::Tick);
+    });
+    assert!(rig.poisoned);
+    assert_eq!(rig.disk.in_flight(), 0);
+    assert_eq!(rig.replies, [Err(StoreError::DiskFailed)]);
+}

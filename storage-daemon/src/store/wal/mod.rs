@@ -16,6 +16,7 @@ use std::collections::VecDeque;
 
 use ashlar_platform::buffer::{AlignedBuffer, BufferPool};
 use ashlar_platform::clock::Time;
+use ashlar_platform::invariant;
 use ashlar_proto::ids::BLOCK_SIZE;
 use ashlar_proto::wire::Write;
 use bytes::Bytes;
@@ -372,6 +373,10 @@ impl Wal {
             self.marker = self.marker.max(claim);
             self.claims.pop_front();
         }
+        invariant!(
+            self.marker <= self.durable && self.durable <= self.completed,
+            "marker <= durable <= completed"
+        );
     }
 
     /// The highest claim of any batch, durable or not.

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - Only blocks that the WAL still holds are changed in place.
 //! - The overlay hides a page until it is committed.
-//! - Unreadable WAL data or page metadata is marked bad only after delayed retries.
+//! - Unreadable WAL data or page metadata is marked bad only after the verdict of `Rereads`.
 
 use ashlar_platform::disk::{DiskCommand, Persistence};
 use ashlar_proto::ids::BLOCK_SIZE;
@@ -57,7 +57,7 @@ impl Pass {
                 offset,
                 length: block,
                 data: None,
-                retries: 0,
+                is_reread: false,
             });
         }
         self.unread = 0..self.reads.len() as u32;
@@ -72,7 +72,7 @@ impl Pass {
         out: &mut Vec<StoreCommand>,
     ) {
         self.read_wal(load, device, &contents.wal, out);
-        while self.missing.len() < READS_IN_FLIGHT_MAX + device.io.retries_waiting()
+        while self.missing.len() < READS_IN_FLIGHT_MAX + device.rereads.waiting()
             && let Some(block) = self.to_load.pop()
         {
             contents.cache.forget_unread(block);

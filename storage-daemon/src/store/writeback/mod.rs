@@ -41,7 +41,7 @@ use crate::store::checkpoint::Checkpointer;
 use crate::store::contents::Contents;
 use crate::store::contents::sector_loader::SectorLoader;
 use crate::store::device::Device;
-use crate::store::device::io_queue::{IoOwner, RETRIES_MAX};
+use crate::store::device::io_queue::IoOwner;
 use crate::store::device::superblock::SuperblockAction;
 use crate::store::device::sync::SyncAction;
 use crate::store::index::PageKey;
@@ -78,7 +78,7 @@ struct WalRead {
     offset: u64,
     length: u64,
     data: Option<Bytes>,
-    retries: u8,
+    is_reread: bool,
 }
 
 /// The result of writing back one page.
@@ -428,21 +428,16 @@ impl WriteBack {
                         offset: offset + u64::from(i) * BLOCK_SIZE as u64,
                         length: BLOCK_SIZE as u64,
                         data: None,
-                        retries: 0,
+                        is_reread: false,
                     };
                     submit_wal_read(device, base + i, &read, out);
                     pass.reads.push(read);
                 }
-            } else if r.data.is_none() && r.retries < RETRIES_MAX {
-                r.retries += 1;
+            } else if r.data.is_none() && !r.is_reread {
+                r.is_reread = true;
                 pass.outstanding += 1;
                 let offset = device.geometry.log_offset + offset;
-                device.io.read_later(
-                    device.now,
-                    IoOwner::WriteBackRead(index),
-                    offset,
-                    length as usize,
-                );
+                device.reread(IoOwner::WriteBackRead(index), offset, length as usize);
             }
         }
         self.active = Some(pass);

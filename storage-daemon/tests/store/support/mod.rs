@@ -65,7 +65,10 @@ pub struct TestDisk {
     in_flight: Vec<(DiskCommand, usize)>,
     pub fail_writes: bool,
     pub fail_syncs: bool,
+    /// Reads here fail with a medium error.
     pub unreadable: Vec<std::ops::Range<u64>>,
+    /// Reads here fail with EIO.
+    pub outages: Vec<std::ops::Range<u64>>,
     pub ios: u64,
     pub discards: u64,
     pub read_bytes: u64,
@@ -135,12 +138,11 @@ impl TestDisk {
             } => {
                 self.read_bytes += length as u64;
                 let range = offset..offset + length as u64;
-                let bad = self
-                    .unreadable
-                    .iter()
-                    .any(|u| u.start < range.end && range.start < u.end);
-                let result = if bad {
-                    Err(io::Error::from_raw_os_error(5))
+                let hits = |u: &std::ops::Range<u64>| u.start < range.end && range.start < u.end;
+                let result = if self.outages.iter().any(hits) {
+                    Err(rustix::io::Errno::IO.into())
+                } else if self.unreadable.iter().any(hits) {
+                    Err(rustix::io::Errno::NODATA.into())
                 } else {
                     let (a, b) = (range.start as usize, range.end as usize);
                     Ok(Bytes::from(self.current.bytes(a..b)))

@@ -238,3 +238,24 @@ fn groups_that_share_a_disk_go_on_together() {
     };
     assert!(stale(0) && !stale(1));
 }
+
+/// Disk 0 reboots from an image, and the others stay away for longer than a recovery waits.
+#[test]
+pub fn a_disk_that_reboots_without_what_it_flushed_is_not_recovered() {
+    for is_fua in [false, true] {
+        let mut w = World::new(760, 3, 1, 2);
+        let c = w.open(|_| {});
+        writes(&mut w, c);
+        assert_eq!(flush(&mut w, c), DONE);
+        let image = w.disks[0].live.clone();
+        let tag = w.write(c, 0, 8, is_fua);
+        assert_eq!(w.answer(c, tag), DONE);
+        assert_eq!(flush(&mut w, c), DONE);
+        w.power_loss(0, 10);
+        w.disks[0].live = image;
+        (1..3).for_each(|disk| w.crash_disk(disk, 45_000));
+        assert_eq!(stamp_at(&mut w, c, 0), tag);
+        w.run_until("all are in sync", |w| w.all_in_sync());
+        assert_eq!(w.contents(0), w.contents(1));
+    }
+}

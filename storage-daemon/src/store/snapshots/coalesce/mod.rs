@@ -12,7 +12,6 @@
 //! - All changes go through the WAL like client writes, so they run alongside write-back.
 //! - The final plan and its append are atomic. Blocks that changed during the read are not moved.
 //! - The work derives from the layer list and the index, so a crash loses none.
-//! - Unreadable page metadata is reloaded before use.
 
 mod page;
 
@@ -167,7 +166,7 @@ impl Coalescer {
             let Some(key) = self.queue.pop_front() else {
                 break;
             };
-            match PageMerge::plan(device, contents, key) {
+            match PageMerge::plan(contents, key) {
                 Err(sectors) => {
                     need.extend(sectors);
                     unloaded.push(key);
@@ -198,14 +197,9 @@ impl Coalescer {
                 .cache
                 .make_room(&mut self.sectors_asked, need.len());
             for block in &need {
-                loader.reload(device, &mut contents.cache, *block, out);
+                loader.load(device, &contents.cache, *block, out);
             }
-            // A pass may have pinned an unreadable block, which then cannot be reloaded yet.
-            need.retain(|block| !contents.cache.contains(*block));
-            match need.is_empty() {
-                true => self.paused_until = device.now.after(step_pause(&device.config)),
-                false => self.step = Some(Step::Sectors(need)),
-            }
+            self.step = Some(Step::Sectors(need));
         }
     }
 
@@ -224,7 +218,7 @@ impl Coalescer {
         contents.wal.request_close();
         while let Some(planned) = merges.front() {
             let key = planned.key();
-            match PageMerge::plan(device, contents, key)
+            match PageMerge::plan(contents, key)
                 .ok()
                 .filter(|merge| merge.is_served_by(planned))
             {

@@ -40,7 +40,6 @@ pub(super) struct PageMerge {
 impl PageMerge {
     /// Plans the page in the class of the key's layer. An error lists the sector blocks to load.
     pub(super) fn plan(
-        device: &Device,
         contents: &mut Contents,
         mut key: PageKey,
     ) -> Result<Self, SmallVec<[u32; 8]>> {
@@ -52,7 +51,6 @@ impl PageMerge {
         key.layer = *class.end();
         let mut winners: SmallVec<[(u8, Resolved, u32); 16]> = SmallVec::new();
         let mut need = SmallVec::new();
-        contents.cache.doubting = Some(device.now);
         for index in bits(holders.iter().fold(0u16, |all, h| all | h.blocks)) {
             let mut block = key.block(index);
             if planted(PlantedBug::MergeKeepsOlder) {
@@ -69,7 +67,6 @@ impl PageMerge {
                 Err(sectors) => need.push(sectors),
             }
         }
-        contents.cache.doubting = None;
         if !need.is_empty() {
             return Err(need);
         }
