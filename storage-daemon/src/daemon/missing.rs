@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - Only what could not be opened or read, was not in its place (`paths`), or is another node's (`admission`), is tried again. A disk that fails afterwards
-//!   waits for an operator.
+//!   is left to `reopen`.
 //! - One that was removed meanwhile, or added by hand, is left alone.
 //! - Until it can be opened it counts as failed, not as being opened: the node is ready without it. The cluster is not told so
 //!   ([`DiskReport::has_failed`]): to it the disk is away, and keeps its replicas for a while.

@@ -10,6 +10,7 @@ mod labels;
 mod missing;
 mod paths;
 mod reinstalled;
+mod reopen;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -245,6 +246,7 @@ impl Daemon {
             let daemon = Arc::clone(self);
             tokio::spawn(async move { daemon.serve_when_there(&path, missing::PAUSE).await });
         }
+        tokio::spawn(Arc::clone(self).reopen_failed_disks(reopen::PAUSE));
         let daemon = Arc::clone(self);
         tokio::spawn(async move { daemon.refuse_foreign_disks().await });
     }

@@ -320,3 +320,29 @@ async fn a_missing_disk_that_is_removed_is_not_looked_for_any_more() {
     assert!(daemon.paths().await.is_empty());
     assert_eq!(daemon.disk_count().await, 0);
 }
+
+#[tokio::test]
+async fn a_failed_disk_is_reopened_once_it_works_again() {
+    let (dir, path, daemon) = with_disk();
+    let listen = daemon.config.data_listen;
+    daemon.file.lock().await.disk(&path, listen, true);
+    daemon.serve_disk(&path).await.unwrap();
+    tokio::spawn(Arc::clone(&daemon).reopen_failed_disks(Duration::from_millis(10)));
+    let report_where = async |wanted: fn(&DiskReport) -> bool| loop {
+        match daemon.reports().await.pop().filter(wanted) {
+            Some(report) => break report,
+            None => tokio::time::sleep(Duration::from_millis(10)).await,
+        }
+    };
+    let before = report_where(|r| r.failure.is_none()).await;
+    // The health probe finds no superblock in an empty file.
+    let image = dir.path().join("image");
+    std::fs::copy(&path, &image).unwrap();
+    std::fs::write(&path, []).unwrap();
+    report_where(DiskReport::has_failed).await;
+    std::fs::copy(&image, &path).unwrap();
+    let after = report_where(|r| r.failure.is_none()).await;
+    assert_eq!(after.disk, before.disk);
+    assert!(after.incarnation > before.incarnation);
+    daemon.stop_all().await;
+}

@@ -511,7 +511,7 @@ impl DiskThread {
 
     fn fail(&mut self, message: String) {
         tracing::error!(path = %self.path.display(), message,
-            "disk failed and is not served; replace it, or fix the cause and restart the daemon");
+            "disk failed and is not served; it is reopened once it works again, or else replace it");
         self.publish.send_modify(|state| {
             let served = match state {
                 DiskState::Serving { identity, address } => Some((*identity, *address)),
