@@ -35,8 +35,9 @@ use crate::engine::{MetadataRequest, ScrubReport, SessionEvent};
 
 /// Pause before a question is asked again that was refused and has to be answered.
 pub(super) const REFUSED_PAUSE: Duration = Duration::from_millis(500);
-/// Pause before a watch is opened again.
+/// Pause before a watch is opened again. It doubles while watches fail without an event.
 const WATCH_PAUSE: Duration = Duration::from_millis(100);
+const WATCH_PAUSE_MAX: Duration = Duration::from_millis(800);
 /// How long a reader waits for a volume that somebody holds: another reader may be making it readable, which takes a
 /// lease and a reconcile.
 const JOIN_PATIENCE: Duration = Duration::from_secs(10);
@@ -622,6 +623,7 @@ impl Volume {
     }
 
     async fn watch(&self) {
+        let mut pause = WATCH_PAUSE;
         loop {
             let (at, mut client) = self.members.client();
             let request = pb::WatchVolumesRequest {
@@ -631,6 +633,7 @@ impl Volume {
                 Ok(response) => {
                     let mut stream = response.into_inner();
                     while let Ok(Some(event)) = stream.message().await {
+                        pause = WATCH_PAUSE;
                         if event.deleted {
                             self.tell(SessionEvent::Deleted).await;
                         } else if event.snapshot_ahead > 0 {
@@ -647,7 +650,8 @@ impl Volume {
                 }
             }
             self.members.pass_over(at);
-            tokio::time::sleep(WATCH_PAUSE).await;
+            tokio::time::sleep(pause).await;
+            pause = WATCH_PAUSE_MAX.min(pause * 2);
         }
     }
 }
