@@ -1,7 +1,7 @@
 //! The components that RPC handlers and reconcilers work with.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use ashlar_proto::rpc::metadata as pb;
 
@@ -20,16 +20,24 @@ pub struct Context {
     pub peers: Peers,
     pub tickets: TicketIssuer,
     pub recent_audit: RecentAudit,
+    /// How long a disk may be offline before the leader gives it up.
+    pub replace_after: Duration,
 }
 
 impl Context {
-    pub fn new(consensus: Consensus, peers: Peers, tickets: TicketIssuer) -> Arc<Self> {
+    pub fn new(
+        consensus: Consensus,
+        peers: Peers,
+        tickets: TicketIssuer,
+        replace_after: Duration,
+    ) -> Arc<Self> {
         Arc::new(Self {
             consensus,
             leader: LeaderState::default(),
             peers,
             tickets,
             recent_audit: RecentAudit::default(),
+            replace_after,
         })
     }
 

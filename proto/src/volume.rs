@@ -15,6 +15,10 @@ use crate::rpc::metadata as pb;
 use crate::scrub::ScrubCheckpoint;
 use crate::ticket::PublicKey;
 
+/// The `silent_ms` of an exclusion that claims the disk to be gone for good. The leader applies it
+/// only if it has given the disk up too (R1).
+pub const SILENT_FOR_GOOD: u32 = u32::MAX;
+
 /// A replica as Raft knows it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicaView {

@@ -99,6 +99,7 @@ impl Alone {
             consensus,
             Peers::new(None),
             TicketIssuer::new(TicketTimes::default()),
+            std::time::Duration::MAX,
         );
         cx.leader.liveness().begin(Instant::now());
         MetadataServer::new(Service(cx))

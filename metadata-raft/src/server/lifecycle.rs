@@ -162,6 +162,7 @@ impl Running {
             consensus,
             Peers::new(options.tls.clone()),
             TicketIssuer::new(options.tickets),
+            options.replace_after,
         );
         let member = Arc::new(Member {
             id: options.id,

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use ashlar_proto::ids::{ClientId, DiskId, Epoch, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::volume::SILENT_FOR_GOOD;
 
 use crate::consensus::fault::Fault;
 use crate::context::Context;
@@ -111,7 +112,7 @@ pub(crate) async fn settle(cx: &Context, mut volumes: Vec<VolumeId>) {
 }
 
 /// Returns a refusal if a daemon wants to exclude replicas that other daemons may reach
-/// (`planner::offline_rebuild::attempts`).
+/// (`planner::offline_rebuild::attempts`), or an open claims too early that a disk is gone (R1).
 pub(crate) async fn veto_exclusion(
     cx: &Context,
     change: &ChangeReplicas,
@@ -127,17 +128,25 @@ pub(crate) async fn veto_exclusion(
         client: change.client,
         disks: silent.collect(),
     };
-    let spares = cx.with_view(|_, view| cx.leader.maintenance.vetoes_exclusion(view, &requested));
-    if !spares {
+    let claimed_gone = reported.iter().filter(|c| c.silent_ms == SILENT_FOR_GOOD);
+    let mut claimed_gone = claimed_gone.filter_map(|c| DiskId::from_slice(&c.disk_id));
+    let reason = cx.with_view(|_, view| {
+        if claimed_gone.any(|disk| !view.is_lost(disk, Some(cx.replace_after))) {
+            return Some("the only other replica lost power, and the disks may still return");
+        }
+        let spares = cx.leader.maintenance.vetoes_exclusion(view, &requested);
+        spares.then_some("the disks are online, and other storage daemons may reach them")
+    });
+    let Some(reason) = reason else {
         return Ok(None);
-    }
+    };
     cx.consensus.linearize().await?;
     let state = cx.consensus.state();
     let volume = state.volume(requested.volume).cloned();
     Ok(volume.map(|volume| Answer::Changed {
         applied: false,
         volume,
-        reason: "the disks are online, and other storage daemons may reach them".to_owned(),
+        reason: reason.to_owned(),
     }))
 }
 

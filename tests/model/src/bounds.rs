@@ -39,6 +39,7 @@ budget! {
     closes: "clean closes",
     unpublishes: "clients whose right to the volume ends without their doing",
     exclusions: "replicas that are made Stale",
+    abandons: "replicas that an opener makes Stale beside only suspects, after its wait",
     rebuilds: "Stale replicas that are made Rebuilding",
     crashes: "clients that die",
     restarts: "processes of replicas that start again on the same boot",

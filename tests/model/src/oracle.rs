@@ -4,7 +4,8 @@
 //! - Reads and acknowledgements of a block are linearizable: nothing older than what was acknowledged or read before is
 //!   read, and no write is acknowledged that began after something newer was seen.
 //! - What a flush covered is never lost. What was acknowledged only is lost only if every replica that had it lost power
-//!   while it was in sync, or after it was excluded and before it became a target.
+//!   while it was in sync, or after it was excluded and before it became a target. A replica that an opener gave up
+//!   beside only suspects counts as one that lost power.
 //! - While nothing is in flight, the replicas in sync are equal, also in layers that nobody reads now.
 //! - A committed snapshot shows the same for ever, on every replica in sync.
 //! - Data that do not match their checksum are neither returned nor copied.
@@ -101,10 +102,23 @@ fn newest_copy(model: &Model, state: &State, block: usize) -> Version {
 /// A replica lost power. What only it had of all that are or were in sync, and no flush covered, may be gone.
 pub fn power_lost(model: &Model, state: &mut State, replica: usize, before: &Store) {
     state.oracle.power_was_lost = true;
+    let was_in_sync = state.replicas[replica].was_in_sync;
+    lower_floors(model, state, was_in_sync, before);
+}
+
+/// An opener gave up a replica (R1). What only it has, and no flush covered, is gone.
+pub fn abandoned(model: &Model, state: &mut State, replica: usize) {
+    let store = state.replicas[replica].store;
+    state.replicas[replica].was_in_sync = false;
+    lower_floors(model, state, true, &store);
+}
+
+/// The copies in `before` no longer count.
+fn lower_floors(model: &Model, state: &mut State, was_in_sync: bool, before: &Store) {
     for block in 0..model.bounds.geometry.blocks() {
         let floor = state.oracle.floor[block];
         let newest = newest_copy(model, state, block);
-        let had = state.replicas[replica].was_in_sync && head(model, before, block).truth >= floor;
+        let had = was_in_sync && head(model, before, block).truth >= floor;
         if had && newest < floor {
             let older = state.oracle.seen[block]
                 .iter()

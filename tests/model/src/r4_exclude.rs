@@ -7,11 +7,14 @@
 //!   it lacks ([`crate::r5_recover`]): once flushed it is not suspect any more.
 //! - An opener may exclude only while a fenced survivor is not suspect, or after a clean close (R1). It, too, acknowledges
 //!   nothing until it has learned the answer, although it may begin to serve meanwhile.
+//! - After a wait, which the model does not measure, an opener may also exclude beside only suspects. Unflushed writes
+//!   may be lost then, and a client that returns must report that ([`crate::r11_absence`]).
 //! - The last replica in sync stays (R0).
 
 use crate::Model;
 use crate::clauses::Clause;
 use crate::explore::Steps;
+use crate::oracle;
 use crate::r0_configuration;
 use crate::r3_write;
 use crate::r5_recover;
@@ -19,6 +22,13 @@ use crate::r12_rollback;
 use crate::state::{CLIENTS, Phase, REPLICAS, ReplicaState, State, client_name, replica_name};
 
 pub fn steps(model: &Model, state: &State, steps: &mut Steps) {
+    if state.left.abandons > 0 {
+        for client in 0..CLIENTS {
+            for replica in state.in_raft(ReplicaState::InSync) {
+                abandon(model, state, client, replica, steps);
+            }
+        }
+    }
     if state.left.exclusions == 0 {
         return;
     }
@@ -89,6 +99,34 @@ fn propose(model: &Model, state: &State, client: usize, replica: usize, steps: &
             client_name(client),
             next.raft.epoch.0
         )
+    });
+}
+
+/// An opener has waited long enough for a replica, beside survivors that all lost power (R1).
+fn abandon(model: &Model, state: &State, client: usize, replica: usize, steps: &mut Steps) {
+    let phase = state.clients[client].phase;
+    let mut survivors = state
+        .in_raft(ReplicaState::InSync)
+        .filter(|&r| r != replica)
+        .map(|r| &state.replicas[r].views[client]);
+    if matches!(phase, Phase::Idle | Phase::Gone)
+        || holds(phase)
+        || state.replicas[replica].views[client].fenced
+        || survivors.clone().next().is_none()
+        || !survivors.all(|view| view.fenced && !view.trusted)
+        || !r0_configuration::accepts(model, state, client)
+    {
+        return;
+    }
+    let mut next = *state;
+    next.left.abandons -= 1;
+    next.raft.epoch = next.raft.epoch.next();
+    next.replicas[replica].state = ReplicaState::Stale;
+    next.clients[client].holding |= model.has(Clause::HoldAcks);
+    oracle::abandoned(model, &mut next, replica);
+    steps.add(model, next, || {
+        let (name, gone) = (client_name(client), replica_name(replica));
+        format!("client {name} stops waiting, and Raft makes replica {gone} stale")
     });
 }
 

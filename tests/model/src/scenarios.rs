@@ -192,6 +192,10 @@ fn absences() -> Vec<Scenario> {
             may!(writes 1, flushes 2, opens 2, power_losses 2, absences 1),
         ),
         two(
+            "all-suspects",
+            may!(writes 1, flushes 2, opens 1, power_losses 1, abandons 1, absences 1),
+        ),
+        two(
             "all-absences",
             may!(writes 2, flushes 1, closes 1, opens 2, exclusions 1, absences 1),
         ),

@@ -5,7 +5,8 @@
 //!   and complete has finished a flush sent after the failure. The group has acknowledged nothing
 //!   since the failure.
 //! - The last in-sync replica of a group is never excluded. I/O waits for one to return.
-//! - An open excludes a replica only if a remaining fenced one is known to be good.
+//! - An open excludes a replica only if a remaining fenced one is known to be good, or after a
+//!   wait (docs/internals/replication.md, "An open with only suspect replicas").
 //! - A proposal states whether the replica is merely unreachable. Metadata may refuse such a
 //!   proposal from a maintenance attachment.
 //! - A peer whose exclusion is proposed stays failed until the decision, even if it returns. Its
@@ -20,17 +21,18 @@ use std::time::Duration;
 use ashlar_platform::clock::Time;
 use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{Epoch, GroupIndex, Incarnation, ReplicaState};
+use ashlar_proto::volume::SILENT_FOR_GOOD;
 
 use crate::engine::api::{MetadataRequest, ReplicaChange};
 use crate::engine::common::{Context, PeerId, PeerSet, Phase, Role, VersionWindow};
 use crate::engine::io::FlushTracker;
 use crate::engine::replicas::{Peer, Purpose, ReplicaSet};
-use crate::engine::timeouts::{EXCLUSION_BATCH_WINDOW, OPEN_TIMEOUT};
+use crate::engine::timeouts::{EXCLUSION_BATCH_WINDOW, OPEN_TIMEOUT, POWER_LOSS_GRACE};
 
 /// The delay after metadata refused a proposal without returning a newer configuration.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// The same for a maintenance attachment, which is refused as long as others reach the replica.
-const MAINTENANCE_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The same for a maintenance attachment or an open, which may be refused for minutes.
+const VETO_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a response proves that metadata has a quorum. If each failure needed a new check, a
 /// flapping replica would always be reinstated before the check completes.
 const QUORUM_CHECK_TTL: Duration = Duration::from_secs(1);
@@ -58,6 +60,8 @@ struct ExclusionFlush {
 struct Candidate {
     group: usize,
     peer: PeerId,
+    /// Only if the leader has given its disk up.
+    if_gone: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -169,7 +173,10 @@ impl Reconfiguration {
                     disk: peer.disk(),
                     state: ReplicaState::Stale,
                     incarnation: Incarnation(0),
-                    silent_ms: unreachable_ms(cx, peer),
+                    silent_ms: match candidate.if_gone {
+                        true => SILENT_FOR_GOOD,
+                        false => unreachable_ms(cx, peer),
+                    },
                 }
             });
             let changes = changes.collect();
@@ -219,7 +226,7 @@ impl Reconfiguration {
             return false;
         };
         let (mut is_done, mut recipients) = (true, PeerSet::EMPTY);
-        for &Candidate { group, peer } in candidates {
+        for &Candidate { group, peer, .. } in candidates {
             if !replicas.group(group).in_sync().contains(peer) {
                 continue;
             }
@@ -291,8 +298,8 @@ impl Reconfiguration {
     pub fn on_decided(&mut self, cx: &mut Context, made_progress: bool) {
         self.state = State::Idle;
         if !made_progress {
-            self.retry_at = cx.after(match cx.config().cares {
-                true => MAINTENANCE_RETRY_DELAY,
+            self.retry_at = cx.after(match cx.config().cares || cx.phase() == Phase::Opening {
+                true => VETO_RETRY_DELAY,
                 false => RETRY_DELAY,
             });
         }
@@ -307,9 +314,11 @@ impl Reconfiguration {
         if cx.phase() != Phase::Opening {
             return next;
         }
-        let unreachable = replicas.filter(replicas.in_sync(), |p| !p.is_up()).iter();
-        let timeouts =
-            unreachable.map(|p| unreachable_since(cx, replicas.peer(p)).after(OPEN_TIMEOUT));
+        let unusable = replicas.filter(replicas.in_sync(), |p| !p.is_up() || p.is_lost());
+        let timeouts = unusable.iter().flat_map(|p| {
+            let since = unreachable_since(cx, replicas.peer(p));
+            [OPEN_TIMEOUT, POWER_LOSS_GRACE].map(|wait| since.after(wait))
+        });
         timeouts.filter(is_ahead).chain(next).min()
     }
 }
@@ -321,7 +330,11 @@ fn candidates(
 ) -> Vec<Candidate> {
     let mut candidates = Vec::new();
     for (g, group) in replicas.groups().iter().enumerate() {
-        let candidate = |peer| Candidate { group: g, peer };
+        let candidate = |peer| Candidate {
+            group: g,
+            peer,
+            if_gone: false,
+        };
         let failed = replicas.filter(group.in_sync(), |p| is_exclusion_due(cx, p));
         let survivors = group.in_sync().without(failed);
         let has_survivor = if cx.phase() == Phase::Opening {
@@ -334,12 +347,27 @@ fn candidates(
         };
         if has_survivor {
             candidates.extend(failed.iter().map(candidate));
+        } else if has_waited_beside_suspects(cx, replicas, failed) {
+            let suspects = replicas.filter(survivors, Peer::is_fenced).len();
+            if suspects > 0 {
+                candidates.extend(failed.iter().map(|peer| Candidate {
+                    // A replica that responds but is corrupt will not improve.
+                    if_gone: suspects == 1 && !replicas.peer(peer).is_up(),
+                    ..candidate(peer)
+                }));
+            }
         }
         let rebuilding = group.targets().union(uncreatable(g));
         let failed = replicas.filter(rebuilding, |p| is_exclusion_due(cx, p));
         candidates.extend(failed.iter().map(candidate));
     }
     candidates
+}
+
+/// Whether an open has waited long enough for members that may have more than the suspects (R1).
+fn has_waited_beside_suspects(cx: &Context, replicas: &ReplicaSet, failed: PeerSet) -> bool {
+    let is_overdue = |p: &Peer| cx.now().since(unreachable_since(cx, p)) >= POWER_LOSS_GRACE;
+    cx.phase() == Phase::Opening && cx.view().absent.is_none() && replicas.all(failed, is_overdue)
 }
 
 fn is_exclusion_due(cx: &Context, peer: &Peer) -> bool {
@@ -359,5 +387,5 @@ fn unreachable_ms(cx: &Context, peer: &Peer) -> u32 {
         return 0;
     }
     let duration = cx.now().since(unreachable_since(cx, peer));
-    u32::try_from(duration.as_millis()).map_or(u32::MAX, |ms| ms.max(1))
+    duration.as_millis().clamp(1, (SILENT_FOR_GOOD - 1).into()) as u32
 }

@@ -270,3 +270,15 @@ async fn a_daemon_does_not_exclude_what_lives_and_another_one_has_its_turn() {
         close(&cluster, "v", 10 + node, false).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_claim_that_a_disk_is_gone_is_refused_before_the_leader_gives_it_up() {
+    let cluster = Cluster::start(1).await;
+    cluster.populate().await;
+    let mut client = cluster.client(1);
+    let volume = create(&mut client, "v").await.unwrap();
+    leave_one_behind(&mut client, &volume).await;
+    let for_good = ashlar_proto::volume::SILENT_FOR_GOOD;
+    assert!(!excludes(&cluster, 1, 102, for_good).await);
+    assert!(excludes(&cluster, 1, 102, for_good - 1).await);
+}

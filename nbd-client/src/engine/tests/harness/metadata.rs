@@ -49,7 +49,11 @@ impl World {
                 // They hear of its disk, and others may reach it.
                 let lives = |c: &ReplicaChange| self.disks[self.disk_index(c.disk)].alive;
                 let mut silent = changes.iter().filter(|c| c.silent_ms > 0);
-                let is_spared = self.clients[client].cares && silent.any(lives);
+                let is_awaited = |c: &ReplicaChange| {
+                    c.silent_ms == ashlar_proto::volume::SILENT_FOR_GOOD && !self.gives_disks_up
+                };
+                let is_spared = (self.clients[client].cares && silent.any(lives))
+                    || changes.iter().any(is_awaited);
                 let is_current = self.view.is_held_by(id) && self.view.epoch == epoch;
                 let applied = !is_spared && is_current && self.change(&changes);
                 SessionEvent::ChangeAnswer {

@@ -135,6 +135,8 @@ pub struct World {
     pub clients: Vec<Client>,
     pub metadata_up: bool,
     pub rebuilds: bool,
+    /// Whether the leader has given up the disks that are offline.
+    pub gives_disks_up: bool,
     pub oracle: Oracle,
     pub connection: u64,
     /// Connections below it are broken, per disk.
@@ -214,6 +216,7 @@ impl World {
             clients: Vec::new(),
             metadata_up: true,
             rebuilds: true,
+            gives_disks_up: false,
             oracle: Oracle::default(),
             connection: 0,
             broken_below: vec![0; replicas as usize],

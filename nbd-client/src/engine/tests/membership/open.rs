@@ -6,6 +6,7 @@ use ashlar_proto::ids::{ReplicaState, Version};
 use ashlar_proto::volume::ReplicaView;
 
 use crate::engine::tests::harness::world::World;
+use crate::engine::tests::repair::power_loss::{DONE, LOST, flush};
 use crate::engine::tests::scenarios::{stamp_at, write_done};
 use crate::engine::*;
 
@@ -149,13 +150,47 @@ fn a_disk_that_may_have_more_than_those_that_lost_power_is_waited_for_until_an_o
     w.clients[first].alive = false;
     blackout(&mut w);
     let second = w.start(|_| {});
-    w.run_for(Duration::from_secs(30));
+    w.run_for(Duration::from_secs(25));
     assert!(!w.clients[second].serving);
     let third = w.open(|config| config.trust_suspects = true);
     assert_eq!(stamp_at(&mut w, third, 0), tag);
     // From now on everybody can open it.
     close(&mut w, third);
     w.open(|_| {});
+}
+
+#[test]
+fn two_disks_that_lost_power_do_without_the_third_and_report_the_possible_loss() {
+    let mut w = World::new(104, 3, 1, 2);
+    w.rebuilds = false;
+    let first = w.open(|_| {});
+    let tag = write_done(&mut w, first, 0, 8);
+    assert_eq!(flush(&mut w, first), DONE);
+    write_done(&mut w, first, 8, 8);
+    w.clients[first].alive = false;
+    blackout(&mut w);
+    let second = w.open(|config| config.resumed = true);
+    assert_eq!(w.view.groups[0][2].state, ReplicaState::Stale);
+    assert_eq!(stamp_at(&mut w, second, 0), tag);
+    assert_eq!([(); 2].map(|()| flush(&mut w, second)), [LOST, DONE]);
+}
+
+#[test]
+fn one_disk_that_lost_power_does_without_the_other_once_the_leader_has_given_it_up() {
+    let mut w = World::new(105, 2, 1, 1);
+    w.rebuilds = false;
+    let first = w.open(|_| {});
+    let tag = write_done(&mut w, first, 0, 8);
+    assert_eq!(flush(&mut w, first), DONE);
+    w.clients[first].alive = false;
+    w.power_loss(0, 10);
+    w.power_loss(1, 600_000);
+    let second = w.start(|_| {});
+    w.run_for(Duration::from_secs(120));
+    assert!(!w.clients[second].serving);
+    w.gives_disks_up = true;
+    w.run_until("serving", |w| w.clients[second].serving);
+    assert_eq!(stamp_at(&mut w, second, 0), tag);
 }
 
 /// A request that is put off is asked again, and the comparison goes on.
