@@ -45,9 +45,9 @@ groups:
         annotations:
           runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarVolumeWaits.md"
           summary: >-
-            Writes are blocked on volumes with too few in-sync replicas
+            Writes are blocked on volumes, usually for lack of usable replicas
           description: >-
-            `ashlar volume list` names the volumes, and `ashlar replica list` the missing disks.
+            `ashlar volume list` names the volumes, and `ashlar volume explain` the cause.
       - alert: AshlarVolumeUnavailable
         expr: >-
           max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarVolumeUnavailable"}) > 0
@@ -58,8 +58,7 @@ groups:
           summary: >-
             Volumes have no in-sync replica on an online disk
           description: >-
-            `ashlar cluster status` names them. Bring back a disk or node that `ashlar replica list VOLUME` shows as
-            in sync.
+            `ashlar cluster status` names them. Bring back a disk or node that `ashlar volume explain VOLUME` names.
       - alert: AshlarReplicaRolledBack
         expr: >-
           max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarReplicaRolledBack"}) > 0
@@ -105,6 +104,39 @@ groups:
             Disks of running nodes are hung or missing
           description: >-
             `ashlar cluster status` names them. Check the kernel log and the storage daemon's log on the node.
+      - alert: AshlarDiskUnreachable
+        expr: >-
+          max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarDiskUnreachable"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarDiskUnreachable.md"
+          summary: >-
+            No other node reaches a disk on the data path
+          description: >-
+            `ashlar cluster status` names it. Check the node's firewall, MTU, certificate and data address.
+      - alert: AshlarDataPathBroken
+        expr: >-
+          max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarDataPathBroken"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarDataPathBroken.md"
+          summary: >-
+            Nodes or clients cannot reach disks that are online
+          description: >-
+            `ashlar cluster status` names both sides. Check the firewalls, routes, MTU and certificates between them.
+      - alert: AshlarUnknownReplicas
+        expr: >-
+          max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarUnknownReplicas"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarUnknownReplicas.md"
+          summary: >-
+            Disks hold replicas that the metadata does not know
+          description: >-
+            They are kept. `ashlar replica unknown` lists them. Volumes may be missing from the metadata.
       - alert: AshlarPoolZonesMissing
         expr: >-
           max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarPoolZonesMissing"}) > 0
@@ -120,6 +152,7 @@ groups:
       - alert: AshlarReplicaDegraded
         expr: >-
           ashlar_metadata_volumes{namespace="{{ .Release.Namespace }}",health="degraded"} > 0
+          or on () max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarReplicaDegraded"}) > 0
         for: 15m
         labels: { severity: warning }
         annotations:

@@ -28,7 +28,7 @@ mod consensus;
 mod context;
 mod cron;
 pub mod dashboard;
-mod health;
+pub mod health;
 pub mod leader;
 pub mod metrics;
 pub mod model;

@@ -76,7 +76,8 @@ pub const HEALTH: Metric = Metric::gauge(
     "ashlar_metadata_health",
     Unit::Count,
     &["health"],
-    "1 for the current cluster health (ok, degraded or impaired), otherwise 0",
+    "1 for the current cluster health (ok, degraded or impaired), otherwise 0; all are 0 \
+     while a new leader awaits the first heartbeats",
 );
 /// The conditions behind it.
 pub const CONDITIONS: Metric = Metric::gauge(
@@ -90,8 +91,22 @@ pub const VOLUMES: Metric = Metric::gauge(
     "ashlar_metadata_volumes",
     Unit::Count,
     &["health"],
-    "Volumes by health: ok, degraded (replicas are not in sync) or waiting (too few are in sync \
-     to write)",
+    "Volumes by health: ok, degraded (redundancy is missing), waiting (I/O waits) or unknown (a \
+     new leader awaits the first heartbeats)",
+);
+/// Unfinished operations.
+pub const WAITS: Metric = Metric::gauge(
+    "ashlar_metadata_waits",
+    Unit::Count,
+    &["operation"],
+    "Unfinished operations of volumes, as `ashlar volume explain` lists them",
+);
+/// The oldest of them.
+pub const WAIT_AGE: Metric = Metric::gauge(
+    "ashlar_metadata_longest_wait_seconds",
+    Unit::Seconds,
+    &["operation"],
+    "Age of the oldest unfinished operation; a new leader may count from its election",
 );
 /// Attached volumes.
 pub const VOLUMES_ATTACHED: Metric = Metric::gauge(
@@ -120,8 +135,8 @@ pub const SNAPSHOTS: Metric = Metric::gauge(
     "ashlar_metadata_snapshots",
     Unit::Count,
     &["state"],
-    "Snapshots by state: pending (being taken), ready, deleting (a disk has yet to free their \
-     space) or hidden (deleted, but referenced by clones)",
+    "Snapshots by state: pending (being taken), ready, unavailable (no usable replica), deleting \
+     (a disk has yet to free their space) or hidden (deleted, but referenced by clones)",
 );
 /// What disks have to drop.
 pub const REPLICAS_TO_DROP: Metric = Metric::gauge(
@@ -253,6 +268,8 @@ pub const ALL: &[Metric] = &[
     HEALTH,
     CONDITIONS,
     VOLUMES,
+    WAITS,
+    WAIT_AGE,
     VOLUMES_ATTACHED,
     ATTACHMENTS_SILENT,
     REPLICAS,

@@ -43,3 +43,16 @@ pub mod raft {
 pub mod share {
     tonic::include_proto!("ashlar.share.v1");
 }
+
+impl metadata::VolumeStatus {
+    /// The name in JSON, metrics and text. Released programs know no state beyond `waiting`, which
+    /// therefore includes an unavailable volume.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Unknown => "unknown",
+            Self::Ok => "ok",
+            Self::Degraded => "degraded",
+            Self::Waiting | Self::Unavailable => "waiting",
+        }
+    }
+}

@@ -29,6 +29,9 @@ tests:
       - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarVolumeNoReplicaSlots"}', values: 0x59 1x89 }
       - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarPoolFull"}', values: 0x59 1x89 }
       - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarDiskDown"}', values: 0x59 1x89 }
+      - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarDiskUnreachable"}', values: 0x59 1x89 }
+      - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarDataPathBroken"}', values: 0x59 1x89 }
+      - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarUnknownReplicas"}', values: 0x59 1x89 }
       - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarPoolZonesMissing"}', values: 0x59 1x89 }
       - { series: 'ashlar_disk_failed{namespace="ashlar-system",pod="s1",instance_node="n1",path="/dev/sda",disk="a"}', values: 0x59 1x89 }
       - { series: 'ashlar_disk_used_bytes{namespace="ashlar-system",pod="s1",instance_node="n1",path="/dev/sda",disk="a"}', values: 80x59 90x89 }
@@ -70,6 +73,9 @@ tests:
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarVolumeNoReplicaSlots",severity="critical"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarPoolFull",severity="critical"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarDiskDown",severity="warning"}' }
+          - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarDiskUnreachable",severity="warning"}' }
+          - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarDataPathBroken",severity="warning"}' }
+          - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarUnknownReplicas",severity="warning"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarPoolZonesMissing",severity="warning"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarReplicaDegraded",severity="warning",namespace="ashlar-system",pod="m1",health="degraded"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarReplicaUnplaced",severity="warning"}' }

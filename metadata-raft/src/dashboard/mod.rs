@@ -9,6 +9,7 @@
 //! - Without TLS or a token, the `Host` header must be an IP address or `localhost`. This prevents
 //!   DNS rebinding.
 
+pub mod explain;
 pub mod view;
 
 use std::io;

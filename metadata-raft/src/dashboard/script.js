@@ -52,7 +52,7 @@ const many = (number, one, more) => whole(number) + " " + (number === 1 ? one : 
 const TONES = {
   ok: "good", alive: "good", in_sync: "good", in_use: "good", OK: "good", degraded: "warn", rebuilding: "warn", cordoned: "warn",
   draining: "warn", silent: "bad", stale: "warn", waiting: "bad", failed: "bad", critical: "bad", impaired: "bad", warning: "warn",
-  ready: "good", done: "good", skipped: "warn", paused: "warn",
+  ready: "good", unavailable: "bad", offline: "bad", done: "good", skipped: "warn", paused: "warn",
   mirroring: "good", "initial-sync": "warn", "handing-over": "warn", "handed-over": "warn", resyncing: "warn", "split-brain": "bad",
 };
 const stateLabel = (state) => state === "silent" ? "unreachable" : state.replace("_", " ");
@@ -166,7 +166,8 @@ async function overview(now) {
     h("div", { class: "grid" },
       figure("Volumes", whole(total), states({ ok: v.ok, degraded: v.degraded, waiting: v.waiting }), `${whole(v.attached)} attached`),
       figure("Capacity", percent(now.used_bytes, now.capacity_bytes) + " %", fullness(now.used_bytes, now.capacity_bytes)),
-      figure("Nodes and disks", `${whole(now.nodes.alive)} / ${whole(now.disks.alive)}`, states(now.nodes), states(now.disks)),
+      figure("Storage nodes online", `${whole(now.nodes.alive)} of ${whole(now.nodes.alive + now.nodes.silent)}`, states(now.nodes),
+        `${whole(now.disks.alive)} of ${many(now.disks.alive + now.disks.silent + now.disks.failed, "disk", "disks")} online`, states(now.disks)),
       figure("Current I/O", count(a.read_iops + a.write_iops) + " IOPS", `${speed(a.read_bytes_per_second)} read, ${speed(a.write_bytes_per_second)} written`, `${many(a.in_flight, "request", "requests")} in flight`)),
     h("div", { class: "grid charts" },
       chart("Throughput", [["read", (s) => s.read_bytes_per_second], ["written", (s) => s.write_bytes_per_second]], speed),
@@ -219,10 +220,10 @@ async function volumeList() {
   volumes.total = found.total;
   const rows = found.volumes.map((v) => [
     [v.name, h("div", {}, tags(v.labels))],
-    pill(v.health), v.pool, bytes(v.size_bytes), bytes(v.used_bytes), v.attached_to.join(", ") || "–",
+    [pill(v.health), h("div", { class: "soft" }, v.health_reason || "")], v.pool, bytes(v.size_bytes), bytes(v.used_bytes), v.attached_to.join(", ") || "–",
     count(v.activity.read_iops + v.activity.write_iops), speed(v.activity.read_bytes_per_second + v.activity.write_bytes_per_second),
     millis(Math.max(v.activity.read_p99_ms, v.activity.write_p99_ms)),
-    h("div", { class: "where" }, v.replicas.map((r) =>
+    h("div", { class: "where" }, v.replicas.map((r) => v.offline_disk_ids?.includes(r.disk_id) ? { ...r, state: "offline" } : r).map((r) =>
       h("span", { class: "pill " + TONES[r.state], title: `${r.path}: ${r.state.replace("_", " ")}, ${bytes(r.used_bytes)}` },
         r.node + (r.state === "in_sync" ? "" : `: ${r.state}`) + progress(r.rebuild)))),
   ]);
@@ -260,7 +261,7 @@ async function rebuildList() {
     found.unplaced ? `No eligible disk for ${many(found.unplaced, "replica", "replicas")}: ${found.unplaced_reason}` : null].filter(Boolean);
   const title = found.total > rows.length ? `Out-of-sync replicas (${rows.length} of ${found.total})` : "Out-of-sync replicas";
   return [...notes.map((note) => h("p", { class: "notice" }, note)),
-    table(title, [["Volume", "name"], ["State"], ["Node"], ["Disk"], ["Progress"], ["Time left", "number"]], rows, "None: every volume is fully redundant.")];
+    table(title, [["Volume", "name"], ["State"], ["Node"], ["Disk"], ["Progress"], ["Time left", "number"]], rows, "None.")];
 }
 
 async function auditList() {

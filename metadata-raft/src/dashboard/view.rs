@@ -84,12 +84,12 @@ fn mean(parts: [(f64, f64); 2]) -> f64 {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Health {
-    /// All are in sync.
+    /// All are in sync, on disks that are online and reachable.
     #[default]
     Ok,
     /// Some are not; enough are to write.
     Degraded,
-    /// Too few are in sync: writes wait.
+    /// Too few are, or its client is stalled: I/O waits.
     Waiting,
 }
 
@@ -482,7 +482,7 @@ pub struct Snapshot {
     pub size_bytes: u64,
     /// When it was taken.
     pub created_unix_ms: u64,
-    /// `pending`, `ready` or `deleting`.
+    /// `pending`, `ready`, `unavailable` (no usable replica) or `deleting`.
     pub state: String,
     /// The name of its snapshot group.
     pub group: Option<String>,

@@ -7,15 +7,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ashlar_proto::ids::{DiskId, ReplicaState};
+use ashlar_proto::address::DataAddress;
 use ashlar_proto::rpc::metadata as pb;
 
 use super::rules::{self, Rule};
-use super::status::{is_missed, volume_health};
-use crate::dashboard::view::Health;
+use super::status::{disk_name, is_attachment_stuck, is_missed, node_name, volume_name};
+use super::volume::{Status, lacks_slots, redundancy};
 use crate::leader::io_stats::IoStats;
 use crate::leader::liveness::View;
-use crate::model::{Disk, FailureDomain, Group, Pool, Volume, ZONE_LABEL};
+use crate::model::{Disk, FailureDomain, Pool, Volume, ZONE_LABEL};
 use crate::planner::{DiskView as _, placement};
 
 /// Objects that a condition names. It counts all of them.
@@ -26,9 +26,6 @@ pub const DISK_USED_PERCENT: u64 = 85;
 
 /// The 99th percentile of latency above which a volume is slow.
 pub const LATENCY_MS: f64 = 500.0;
-
-/// Time without a completed request after which a volume is stalled.
-pub const STALL_SECONDS: f64 = 15.0;
 
 /// Time without a response after which a metadata member is down.
 const MEMBER_SILENT: Duration = Duration::from_secs(10);
@@ -96,10 +93,15 @@ pub fn judge(facts: &Facts<'_>) -> Vec<Condition> {
     for disk in state.disks() {
         judge_disk(&mut found, facts, disk);
     }
+    judge_data_paths(&mut found, view);
+    for (disk, volume) in view.unknown_replicas() {
+        let name = || format!("volume {volume} on {}", disk_name(view, disk));
+        found.add(&rules::UNKNOWN_REPLICAS, true, name);
+    }
     for pool in state.pools() {
         judge_pool(&mut found, view, pool);
     }
-    for volume in state.volumes().filter(|v| !v.hidden) {
+    for volume in state.volumes() {
         judge_replicas(&mut found, view, volume);
         judge_use(&mut found, facts, volume);
     }
@@ -155,13 +157,11 @@ fn judge_members(found: &mut Found, facts: &Facts<'_>) {
 
 fn judge_disk(found: &mut Found, facts: &Facts<'_>, disk: &Disk) {
     let view = facts.view;
-    let name = || {
-        let node = view.state.node(disk.node).map_or("?", |n| n.name.as_str());
-        format!("{} of {node}", disk.path)
-    };
+    let name = || disk_name(view, disk.id);
     let failed = view.liveness.disk(disk.id).failed;
     found.add(&rules::DISK_FAILED, failed, name);
-    let is_down = !failed && !view.alive(disk.id) && view.liveness.node_alive(view.now, disk.node);
+    let is_down =
+        !failed && !view.is_served(disk.id) && view.liveness.node_alive(view.now, disk.node);
     found.add(&rules::DISK_DOWN, is_down, || {
         match view.liveness.is_hung(disk.id) {
             true => format!("{} (hung)", name()),
@@ -175,6 +175,30 @@ fn judge_disk(found: &mut Found, facts: &Facts<'_>, disk: &Disk) {
         .board
         .has_new_bad_blocks(view.now, disk.id, BAD_BLOCKS_REPORTED);
     found.add(&rules::BAD_BLOCKS, has_new_bad_blocks, name);
+}
+
+fn judge_data_paths(found: &mut Found, view: &View<'_>) {
+    let verdict = &view.liveness.data_paths.verdict;
+    for (disk, failure) in &verdict.unreachable {
+        found.add(&rules::DISK_UNREACHABLE, true, || {
+            let address = view.state.disk(*disk).map_or("", |d| &d.data_address);
+            let address = DataAddress::parse(address).host_port;
+            let (name, symptom) = (disk_name(view, *disk), failure.symptom());
+            format!("{name} at {address} ({symptom})")
+        });
+    }
+    for (node, failure) in &verdict.isolated {
+        found.add(&rules::PATH_BROKEN, true, || {
+            let (name, symptom) = (node_name(view, *node), failure.symptom());
+            format!("{name} reaches no other node ({symptom})")
+        });
+    }
+    for ((from, to), failure) in &verdict.broken {
+        found.add(&rules::PATH_BROKEN, true, || {
+            let (from, to) = (node_name(view, *from), node_name(view, *to));
+            format!("{from} cannot reach {to} ({})", failure.symptom())
+        });
+    }
 }
 
 fn judge_pool(found: &mut Found, view: &View<'_>, pool: &Pool) {
@@ -198,55 +222,41 @@ fn judge_pool(found: &mut Found, view: &View<'_>, pool: &Pool) {
 }
 
 fn judge_replicas(found: &mut Found, view: &View<'_>, volume: &Volume) {
-    let name = || volume.name.clone();
-    let health = volume_health(volume);
-    found.add(&rules::WAITS, health == Health::Waiting, name);
-    found.add(&rules::DEGRADED, health == Health::Degraded, name);
+    let name = || volume_name(view.state, volume);
+    let status = redundancy(view, volume).status;
+    found.add(&rules::UNAVAILABLE, status == Status::Unavailable, name);
+    found.add(&rules::WAITS, status == Status::Waiting, name);
+    found.add(&rules::DEGRADED, status == Status::Degraded, name);
     let went_back = |disk| view.liveness.rollbacks.has(view.state, disk, volume.id);
     let has_rollback = volume.all_replicas().any(|(_, r)| went_back(r.disk));
     found.add(&rules::ROLLED_BACK, has_rollback, name);
-    // Only a primary marks replicas stale, so those of a detached volume stay in sync.
-    let is_readable = |group: &Group| {
-        let mut in_sync = group.iter().filter(|r| r.state == ReplicaState::InSync);
-        in_sync.any(|r| view.alive(r.disk) && !went_back(r.disk))
-    };
-    found.add(
-        &rules::UNAVAILABLE,
-        !volume.groups.iter().all(is_readable),
-        name,
-    );
-    let is_blocked = |group: &Group| {
-        let with_slot = group.iter().filter(|r| has_slot(view, r.disk, volume));
-        with_slot.count() < usize::from(volume.min_replicas).min(group.len())
-    };
-    found.add(&rules::NO_SLOTS, volume.groups.iter().any(is_blocked), name);
+    found.add(&rules::NO_SLOTS, lacks_slots(view, volume), name);
     let unmended = view.state.scrub(volume.id).counts.unmended_blocks;
     found.add(&rules::UNMENDED, unmended > 0, name);
-}
-
-/// Whether a disk holds a replica of the volume, or could create one. A replica takes its slot
-/// when the volume is first opened.
-fn has_slot(view: &View<'_>, disk: DiskId, volume: &Volume) -> bool {
-    let taken = view.liveness.disk(disk).volumes.len();
-    taken < view.replicas_max(disk) as usize
-        || view.liveness.replica_bytes(disk, volume.id).is_some()
 }
 
 fn judge_use(found: &mut Found, facts: &Facts<'_>, volume: &Volume) {
     let (view, state) = (facts.view, facts.view.state);
     let name = || volume.name.clone();
     if let Some(primary) = state.writer(volume) {
-        let is_evicted = state.absent(volume.id).is_some();
-        let node = state.node(primary.node);
-        let is_node_silent = node.is_some_and(|node| is_missed(state, view, node));
-        let is_stuck = is_evicted || is_node_silent || !view.holder_lives(primary);
-        found.add(&rules::STUCK, is_stuck, || {
+        found.add(&rules::STUCK, is_attachment_stuck(view, volume), || {
             format!("{} (attached by {})", volume.name, primary.client_name)
         });
     }
+    let troubles = || view.troubles(volume).map(|(_, trouble)| trouble);
+    let is_stalled = troubles().any(|t| t.is_stalled() || t.is_open_stalled());
+    found.add(&rules::STALLED, is_stalled, name);
+    found.add(&rules::ERRORS, troubles().any(|t| t.has_errors), name);
+    for (client, trouble) in view.troubles(volume) {
+        let unreached = trouble.unreached().find(|disk| view.alive(*disk));
+        if let Some(disk) = unreached {
+            found.add(&rules::PATH_BROKEN, true, || {
+                let (client, disk) = (&client.client_name, disk_name(view, disk));
+                format!("client {client} of {} cannot reach {disk}", volume.name)
+            });
+        }
+    }
     let rates = facts.board.volume(view.now, volume.id);
-    found.add(&rules::STALLED, rates.stall_seconds > STALL_SECONDS, name);
-    found.add(&rules::ERRORS, rates.errors_per_second > 0.0, name);
     let is_slow = rates.read_p99_ms.max(rates.write_p99_ms) > LATENCY_MS;
     found.add(&rules::SLOW, is_slow, name);
 }

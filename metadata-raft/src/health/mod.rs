@@ -1,29 +1,62 @@
 //! Cluster health: the one model behind `ashlar cluster status`, the dashboard and the metrics.
 //!
+//! [`volume_health`] decides each volume's health from evidence (docs/internals/health.md).
 //! `evaluate` is a pure function from the leader's facts to conditions, and `rules` says what each
 //! condition means. This module collects the facts and tracks how long each condition has lasted.
 //!
 //! Invariants:
 //! - Every reader gets a fresh evaluation.
 //! - The cluster's health is the worst impact of its conditions, whether their alerts fire yet or
-//!   not.
+//!   not. A volume that is neither `Ok` nor `Unknown` always raises one.
+//! - A new leader reports no `ok` before it has the evidence.
 
+pub(crate) mod advice;
 mod evaluate;
 pub(crate) mod rules;
 pub(crate) mod status;
 #[cfg(test)]
 mod tests;
+mod volume;
+pub(crate) mod waits;
 
-use std::time::Instant;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use ashlar_platform::identity;
 use ashlar_platform::observe::Scrape;
+use ashlar_proto::rpc::metadata as pb;
 
 use self::evaluate::{Condition, Facts};
+pub use self::volume::{Status, VolumeHealth, volume_health};
+pub(crate) use self::volume::{health_message, is_snapshot_unavailable, redundancy};
 use crate::context::Context;
 use crate::dashboard::view::{Alert, ClusterHealth, HealthReport};
+use crate::leader::io_stats::IoStats;
+use crate::leader::liveness::View;
 use crate::leader::onsets::Onsets;
 use crate::metrics;
+
+/// The conditions of nodes, disks, data paths, pools and volumes, without their durations. It reads
+/// no clock and does no I/O.
+pub fn conditions(view: &View<'_>) -> Vec<Alert> {
+    let conditions = evaluate::judge(&Facts {
+        view,
+        board: &IoStats::default(),
+        members: &[],
+        member_silence: &BTreeMap::new(),
+        in_touch: true,
+        repairs: &pb::Repairs::default(),
+        certificate_remaining: None,
+        now_unix_ms: 0,
+    });
+    report(&Onsets::default(), view.now, conditions).alerts
+}
+
+/// Whether this leader is too new to prove that anything is `ok`. It lasts seconds. A leader
+/// without a quorum gets no reports, and does not await any.
+pub(crate) fn awaits_reports(cx: &Context) -> bool {
+    cx.consensus.role().in_touch && cx.with_view(|_, view| view.awaits_reports())
+}
 
 /// Evaluates the cluster's health. Only the leader has the facts for it.
 pub(crate) fn cluster_health(cx: &Context) -> HealthReport {
@@ -44,15 +77,18 @@ pub(crate) fn cluster_health(cx: &Context) -> HealthReport {
             now_unix_ms: crate::clock::unix_ms(),
         });
         drop(board);
+        track_waits(&cx.leader.onsets, view);
         report(&cx.leader.onsets, view.now, conditions)
     })
 }
 
 /// Exports the cluster's health, and the number of objects in each condition.
 pub(crate) fn collect_health(cx: &Context, scrape: &Scrape) {
+    let is_early = awaits_reports(cx);
     let report = cluster_health(cx);
+    let proved = Some(report.health).filter(|health| !is_early || *health != ClusterHealth::Ok);
     for health in ClusterHealth::ALL {
-        scrape.set(&metrics::HEALTH, &[health.name()], health == report.health);
+        scrape.set(&metrics::HEALTH, &[health.name()], Some(health) == proved);
     }
     let count = |rule: &rules::Rule| {
         let alert = report.alerts.iter().find(|alert| alert.name == rule.name);
@@ -62,6 +98,27 @@ pub(crate) fn collect_health(cx: &Context, scrape: &Scrape) {
         scrape.set(&metrics::CONDITIONS, &[rule.name], count(rule));
     }
     scrape.set(&metrics::ATTACHMENTS_SILENT, &[], count(&rules::STUCK));
+    let waits = cx.leader.onsets.waits(Instant::now());
+    for operation in waits::Operation::ALL.map(waits::Operation::name) {
+        let (count, longest) = waits.get(operation).copied().unwrap_or_default();
+        scrape.set(&metrics::WAITS, &[operation], count);
+        scrape.set(&metrics::WAIT_AGE, &[operation], longest.as_secs_f64());
+    }
+}
+
+/// Renews the list of waits, unless it is recent.
+fn track_waits(onsets: &Onsets, view: &View<'_>) {
+    if !onsets.are_waits_due(view.now) {
+        return;
+    }
+    let now_unix_ms = crate::clock::unix_ms();
+    let all = view.state.volumes().flat_map(|volume| {
+        waits::of(view, volume).into_iter().map(move |wait| {
+            let lasted = wait.lasted(view, volume, Duration::ZERO, now_unix_ms);
+            (volume.id, wait.key(), lasted)
+        })
+    });
+    onsets.update_waits(view.now, all.collect());
 }
 
 /// Reports the conditions that hold now, with their durations.

@@ -37,7 +37,7 @@ pub const UNAVAILABLE: Rule = Rule {
     wait: Duration::from_secs(60),
     impact: Impaired,
     summary: "Volumes have no in-sync replica on a live disk",
-    action: "Bring back a disk or node that `ashlar replica list VOLUME` shows as in sync.",
+    action: "Bring back a disk or node that `ashlar volume explain VOLUME` names.",
 };
 
 pub const ROLLED_BACK: Rule = Rule {
@@ -55,7 +55,7 @@ pub const WAITS: Rule = Rule {
     wait: Duration::from_secs(60),
     impact: Impaired,
     summary: "Volumes have too few replicas in sync: their writes wait",
-    action: "Bring back the disks that `ashlar replica list VOLUME` shows as stale.",
+    action: "Bring back the disks that `ashlar volume explain VOLUME` names.",
 };
 
 pub const STALLED: Rule = Rule {
@@ -63,8 +63,8 @@ pub const STALLED: Rule = Rule {
     severity: "critical",
     wait: Duration::from_secs(30),
     impact: Impaired,
-    summary: "Volumes have requests in flight, and none completes",
-    action: "Check `ashlar replica list VOLUME` and the log of the volume's nbd-client.",
+    summary: "Volumes complete no requests, or do not finish opening",
+    action: "Check `ashlar volume explain VOLUME` and the log of the volume's nbd-client.",
 };
 
 pub const NO_SLOTS: Rule = Rule {
@@ -143,13 +143,43 @@ pub const DISK_DOWN: Rule = Rule {
     action: "Check the kernel log and the storage daemon's log on the node.",
 };
 
+pub const DISK_UNREACHABLE: Rule = Rule {
+    name: "AshlarDiskUnreachable",
+    severity: "warning",
+    wait: Duration::from_secs(5 * 60),
+    impact: Degraded,
+    summary: "No other node reaches these disks on the data path",
+    action: "Check the firewall, MTU, certificate and data address of their nodes. The disks take \
+             no replicas, and theirs are replaced like those of an offline disk.",
+};
+
+pub const PATH_BROKEN: Rule = Rule {
+    name: "AshlarDataPathBroken",
+    severity: "warning",
+    wait: Duration::from_secs(5 * 60),
+    impact: Degraded,
+    summary: "Nodes or clients cannot reach disks that are online",
+    action: "Check the firewalls, routes, MTU and certificates between them.",
+};
+
+pub const UNKNOWN_REPLICAS: Rule = Rule {
+    name: "AshlarUnknownReplicas",
+    severity: "warning",
+    wait: Duration::from_secs(5 * 60),
+    impact: Degraded,
+    summary: "Disks hold replicas that the metadata does not know; they are kept",
+    action: "If volumes are missing, run `ashlar metadata recover --from-disks`. Otherwise see \
+             `ashlar replica unknown`.",
+};
+
 pub const DEGRADED: Rule = Rule {
     name: "AshlarReplicaDegraded",
     severity: "warning",
     wait: Duration::from_secs(15 * 60),
     impact: Degraded,
     summary: "Volumes lack replicas",
-    action: "Follow the rebuilds with `ashlar cluster repairs`.",
+    action: "Follow the rebuilds with `ashlar cluster repairs`, or see what one waits for with \
+             `ashlar volume explain VOLUME`.",
 };
 
 pub const STUCK: Rule = Rule {
@@ -243,7 +273,7 @@ pub const CERTIFICATE: Rule = Rule {
 };
 
 /// All rules, the most urgent first.
-pub const ALL: [&Rule; 24] = [
+pub const ALL: &[&Rule] = &[
     &NO_QUORUM,
     &UNAVAILABLE,
     &ROLLED_BACK,
@@ -258,6 +288,9 @@ pub const ALL: [&Rule; 24] = [
     &MEMBER_DOWN,
     &NODE_SILENT,
     &DISK_DOWN,
+    &DISK_UNREACHABLE,
+    &PATH_BROKEN,
+    &UNKNOWN_REPLICAS,
     &DEGRADED,
     &STUCK,
     &SCHEDULE,

@@ -1,28 +1,10 @@
-//! Status of a single volume or node.
+//! Status and names of single nodes, disks and volumes.
 
-use ashlar_proto::ids::ReplicaState;
+use ashlar_proto::ids::{DiskId, NodeId};
 
-use crate::dashboard::view;
 use crate::leader::liveness::View;
 use crate::model::{Node, State, Volume, attacher_id};
-
-/// Whether a volume's replicas suffice.
-pub(crate) fn volume_health(volume: &Volume) -> view::Health {
-    let mut worst = view::Health::Ok;
-    for group in &volume.groups {
-        let in_sync = group.iter().filter(|r| r.state == ReplicaState::InSync);
-        let in_sync = in_sync.count();
-        let health = if in_sync < usize::from(volume.min_replicas) {
-            view::Health::Waiting
-        } else if in_sync < group.len() {
-            view::Health::Degraded
-        } else {
-            view::Health::Ok
-        };
-        worst = worst.max(health);
-    }
-    worst
-}
+use crate::planner::DiskView as _;
 
 /// Whether no storage daemon has registered this node: it attaches volumes and sends no heartbeats.
 pub(crate) fn only_attaches(node: &Node) -> bool {
@@ -33,4 +15,52 @@ pub(crate) fn only_attaches(node: &Node) -> bool {
 pub(crate) fn is_missed(state: &State, view: &View<'_>, node: &Node) -> bool {
     let silent = !view.liveness.node_alive(view.now, node.id);
     silent && !only_attaches(node) && state.has_disks(node.id)
+}
+
+pub(crate) fn node_name<'a>(view: &View<'a>, node: NodeId) -> &'a str {
+    view.state.node(node).map_or("?", |node| &node.name)
+}
+
+/// `PATH of NODE`.
+pub(crate) fn disk_name(view: &View<'_>, disk: DiskId) -> String {
+    match view.state.disk(disk) {
+        Some(disk) => format!("{} of {}", disk.path, node_name(view, disk.node)),
+        None => format!("disk {disk}"),
+    }
+}
+
+/// A volume's name. A hidden volume may share it with another, so it is marked.
+pub(crate) fn volume_name(state: &State, volume: &Volume) -> String {
+    match (volume.hidden, state.trash_entry(volume.id)) {
+        (false, _) => volume.name.clone(),
+        (true, Some(_)) => format!("{} (in the trash)", volume.name),
+        (true, None) => format!("{} (deleted)", volume.name),
+    }
+}
+
+/// Why a disk is not alive, as the predicate of a sentence.
+pub(crate) fn offline_reason(view: &View<'_>, disk: DiskId) -> &'static str {
+    let (liveness, record) = (view.liveness, view.state.disk(disk));
+    if liveness.disk(disk).failed {
+        "has failed"
+    } else if record.is_none_or(|disk| !liveness.node_alive(view.now, disk.node)) {
+        "is offline (its node sends no heartbeats)"
+    } else if liveness.is_hung(disk) {
+        "is hung"
+    } else if view.is_gone(disk) || !view.is_served(disk) {
+        "is not reported by its daemon"
+    } else {
+        "is unreachable on the data path"
+    }
+}
+
+/// Whether a volume's primary was evicted, or it or its node is unreachable.
+pub(crate) fn is_attachment_stuck(view: &View<'_>, volume: &Volume) -> bool {
+    let state = view.state;
+    state.writer(volume).is_some_and(|primary| {
+        let is_evicted = state.absent(volume.id).is_some();
+        let node = state.node(primary.node);
+        let is_node_silent = node.is_some_and(|node| is_missed(state, view, node));
+        is_evicted || is_node_silent || !view.holder_lives(primary)
+    })
 }

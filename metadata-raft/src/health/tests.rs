@@ -1,17 +1,15 @@
 //! The health model on a cluster of three nodes, at moments that the tests choose.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
-use std::collections::BTreeMap;
-use std::time::Duration;
-
 use ashlar_proto::ids::{ClientId, DiskId, Incarnation, NodeId, PoolId, VolumeId};
-use ashlar_proto::rpc::metadata as pb;
 
-use super::evaluate::{DISK_USED_PERCENT, LATENCY_MS, STALL_SECONDS, SUBJECTS_MAX};
+use super::evaluate::{DISK_USED_PERCENT, LATENCY_MS, SUBJECTS_MAX};
+use super::waits::Operation as Waiting;
 use super::*;
 use crate::dashboard::view::ClusterHealth::{Degraded, Impaired};
-use crate::leader::io_stats::IoStats;
-use crate::leader::liveness::{DiskReport, Liveness, View};
+use crate::leader::liveness::client_trouble::STALLED_AFTER;
+use crate::leader::liveness::data_paths::Probe;
+use crate::leader::liveness::{DiskReport, Liveness};
 use crate::model::{
     Command, CreateVolume, Disk, FailureDomain, Labels, Node, OpenVolume, Operation, Outcome, Pool,
     PoolSpec, RequestKey, Run, Schedule, ScheduleId, State, Target, ZONE_LABEL, apply,
@@ -107,6 +105,39 @@ impl World {
         }
     }
 
+    fn volume(&self) -> &crate::model::Volume {
+        self.state.volume(VOLUME).unwrap()
+    }
+
+    fn status(&self) -> Status {
+        volume_health(&self.view(), self.volume()).status
+    }
+
+    fn reason(&self) -> String {
+        volume_health(&self.view(), self.volume()).reason(&self.view())
+    }
+
+    /// Each wait of the volume, and what it waits for.
+    fn waits(&self) -> Vec<(Waiting, String)> {
+        let (view, volume) = (self.view(), self.volume());
+        let explained = waits::of(&view, volume).into_iter().map(|wait| {
+            let advice = advice::advise(&view, volume, wait, &advice::Activity::default());
+            assert!(advice.way_out.ends_with('.'), "{wait:?}");
+            (wait.operation, advice.waits_for)
+        });
+        explained.collect()
+    }
+
+    fn open(&mut self) {
+        self.apply(Operation::OpenVolume(OpenVolume {
+            volume: VOLUME,
+            client: CLIENT,
+            node: NodeId([1; 16]),
+            client_name: "host:1".to_owned(),
+            force: false,
+        }));
+    }
+
     /// Lets time pass, hears the heartbeats, and evaluates the health.
     fn after(&mut self, seconds: u64) -> HealthReport {
         self.now += Duration::from_secs(seconds);
@@ -195,13 +226,7 @@ fn a_nearly_full_disk_is_an_advisory_and_a_full_pool_degrades_the_cluster() {
 #[test]
 fn a_silent_primary_degrades_the_cluster_although_its_node_lives() {
     let mut world = World::new();
-    world.apply(Operation::OpenVolume(OpenVolume {
-        volume: VOLUME,
-        client: CLIENT,
-        node: NodeId([1; 16]),
-        client_name: "host:1".to_owned(),
-        force: false,
-    }));
+    world.open();
     assert_eq!(world.after(60).alerts, []);
     assert_led_by(
         &world.after(20 * 60),
@@ -285,17 +310,174 @@ fn a_zone_pool_is_degraded_until_all_of_its_nodes_have_a_zone() {
 }
 
 #[test]
-fn a_detached_volume_whose_nodes_are_all_silent_impairs_the_cluster() {
+fn a_detached_volume_gets_worse_with_each_silent_node() {
     let mut world = World::new();
-    world.reports[..2].fill(None);
-    assert_led_by(
-        &world.after(5),
-        Degraded,
-        &rules::NODE_SILENT,
-        &["n1", "n2"],
-    );
+    assert_eq!((world.status(), world.waits()), (Status::Ok, Vec::new()));
+    world.reports[0] = None;
+    let report = world.after(5);
+    assert_led_by(&report, Degraded, &rules::NODE_SILENT, &["n1"]);
+    assert_eq!(report.alerts[1].name, rules::DEGRADED.name);
+    assert_eq!(world.status(), Status::Degraded);
+    let offline = "/dev/d of n1 is offline (its node sends no heartbeats)";
+    assert_eq!(world.reason(), offline);
+    let [(Waiting::Replacement, waits_for)] = &world.waits()[..] else {
+        panic!("{:?}", world.waits());
+    };
+    assert!(waits_for.contains("a disk that can take"), "{waits_for}");
+
+    world.reports[1] = None;
+    assert_led_by(&world.after(5), Impaired, &rules::WAITS, &["v"]);
+    assert_eq!(world.status(), Status::Waiting);
+    let (operation, waits_for) = world.waits().remove(0);
+    assert_eq!(operation, Waiting::Writes);
+    assert!(waits_for.contains(offline) && waits_for.contains("of n2"));
+
     world.reports[2] = None;
     assert_led_by(&world.after(5), Impaired, &rules::UNAVAILABLE, &["v"]);
+    assert_eq!(world.status(), Status::Unavailable);
+    assert_eq!(world.waits()[0].0, Waiting::Io);
+}
+
+#[test]
+fn a_new_leader_proves_nothing_and_blames_nothing_until_it_has_the_reports() {
+    let mut world = World::new();
+    world.liveness.begin(world.now);
+    let third = world.reports[2].take();
+    assert_eq!(world.after(1).alerts, []);
+    assert_eq!(world.status(), Status::Unknown);
+    assert!(world.view().awaits_reports());
+    world.reports[2] = third;
+    assert_eq!(world.after(1).alerts, []);
+    assert_eq!(world.status(), Status::Ok);
+    assert!(!world.view().awaits_reports());
+}
+
+#[test]
+fn a_trashed_volume_counts_but_has_no_writes_that_could_wait() {
+    let mut world = World::new();
+    world.apply(Operation::RaiseLevel {
+        level: 4,
+        release: String::new(),
+    });
+    world.apply(Operation::SetTrashRetention {
+        pool: "p".to_owned(),
+        seconds: 3600,
+    });
+    world.apply(Operation::TrashVolume {
+        volume: VOLUME,
+        now_unix_ms: 1,
+    });
+    world.reports[..2].fill(None);
+    assert_eq!(world.after(5).health, Degraded);
+    assert_eq!(world.status(), Status::Degraded);
+    world.reports[2] = None;
+    let subjects = ["v (in the trash)"];
+    assert_led_by(&world.after(5), Impaired, &rules::UNAVAILABLE, &subjects);
+}
+
+#[test]
+fn a_disk_that_no_node_reaches_is_named_and_takes_no_replicas() {
+    let (mut world, disk) = (World::new(), DiskId([3; 16]));
+    for (from, other) in [(1, 2), (2, 1)] {
+        let failed = Probe::failed(disk, Duration::from_secs(30));
+        let probes = vec![Probe::reached(DiskId([other; 16])), failed];
+        (world.liveness).hear_probes(world.now, NodeId([from; 16]), probes);
+    }
+    world.liveness.judge_data_paths(&world.state, world.now);
+    let subjects = ["/dev/d of n3 at  (no connection)"];
+    let report = world.after(0);
+    assert_led_by(&report, Degraded, &rules::DISK_UNREACHABLE, &subjects);
+    assert_eq!(
+        world.reason(),
+        "/dev/d of n3 is unreachable on the data path"
+    );
+    let record = world.state.disk(disk).unwrap();
+    assert!(!placement::takes_replicas(
+        &world.state,
+        &world.view(),
+        record
+    ));
+}
+
+#[test]
+fn a_client_that_cannot_open_its_volume_names_the_disk_and_replaces_nothing() {
+    let (mut world, disk) = (World::new(), DiskId([2; 16]));
+    world.open();
+    let stuck = pb::VolumeActivity {
+        opening: true,
+        unconnected_disk_ids: vec![disk.to_vec()],
+        ..Default::default()
+    };
+    let report_after = |world: &mut World, seconds, activity: &pb::VolumeActivity| {
+        world.after(seconds);
+        (world.liveness.client_trouble).hear(world.now, CLIENT, VOLUME, activity);
+        world.after(0)
+    };
+    assert_eq!(report_after(&mut world, 1, &stuck).alerts, []);
+    let subjects = ["client host:1 of v cannot reach /dev/d of n2"];
+    let report = report_after(&mut world, 10, &stuck);
+    assert_led_by(&report, Degraded, &rules::PATH_BROKEN, &subjects);
+    let report = report_after(&mut world, 10, &stuck);
+    assert_led_by(&report, Impaired, &rules::STALLED, &["v"]);
+    assert_eq!(world.status(), Status::Waiting);
+    let waits_for = "a connection from client host:1 to /dev/d of n2".to_owned();
+    assert_eq!(world.waits(), [(Waiting::Open, waits_for)]);
+    assert!(!world.view().is_lost(disk, Some(Duration::from_secs(5))));
+    let report = report_after(&mut world, 2, &pb::VolumeActivity::default());
+    assert_eq!((report.alerts, world.status()), (Vec::new(), Status::Ok));
+}
+
+#[test]
+fn an_unknown_replica_raises_a_condition_and_gets_no_order_to_drop() {
+    use crate::leader::liveness::replica_gc::{Answers, Remains, garbage};
+    let (mut world, disk, unknown) = (World::new(), DiskId([1; 16]), VolumeId([6; 16]));
+    let status = pb::DiskStatus {
+        volumes: vec![unknown.to_vec(), VOLUME.to_vec()],
+        ..Default::default()
+    };
+    // The replica of a deleted volume is known, as garbage.
+    world.apply(Operation::DeleteVolume(VOLUME));
+    for _ in 0..3 {
+        assert_eq!(world.after(1).alerts, []);
+        (world.liveness.unknown_replicas).hear(&world.state, disk, &status.volumes);
+    }
+    let subject = format!("volume {unknown} on /dev/d of n1");
+    let report = world.after(0);
+    assert_led_by(&report, Degraded, &rules::UNKNOWN_REPLICAS, &[&subject]);
+    let answers = Answers {
+        heard: None,
+        next: 1,
+    };
+    let (mut remains, mut drop, mut gone) = (Remains::new(), Vec::new(), Vec::new());
+    let state = &world.state;
+    garbage(
+        state,
+        disk,
+        &status,
+        answers,
+        &mut remains,
+        &mut drop,
+        &mut gone,
+    );
+    let dropped: Vec<_> = drop.into_iter().map(|order| order.volume_id).collect();
+    assert_eq!(dropped, [VOLUME.to_vec()]);
+}
+
+#[test]
+fn a_wait_keeps_its_start_until_it_ends() {
+    let mut world = World::new();
+    let longest = |world: &mut World, seconds| {
+        world.after(seconds);
+        track_waits(&world.onsets, &world.view());
+        let waits = world.onsets.waits(world.now);
+        ["replacement", "writes"].map(|name| waits.get(name).map(|(n, age)| (*n, age.as_secs())))
+    };
+    let reports = world.reports.clone();
+    world.reports[..2].fill(None);
+    assert_eq!(longest(&mut world, 30), [Some((2, 30)), Some((1, 0))]);
+    assert_eq!(longest(&mut world, 30), [Some((2, 60)), Some((1, 30))]);
+    world.reports = reports;
+    assert_eq!(longest(&mut world, 5), [None, None]);
 }
 
 #[test]
@@ -372,5 +554,5 @@ fn the_rules_agree_with_the_chart_and_the_documentation() {
     assert!(VALUES.contains(&format!("diskUsedRatio: 0.{DISK_USED_PERCENT}\n")));
     assert!(VALUES.contains(&format!("latencySeconds: {}\n", LATENCY_MS / 1000.0)));
     let stall = r#"ashlar_volume_stall_seconds{namespace="{{ .Release.Namespace }}"})"#;
-    assert!(CHART.contains(&format!("{stall} > {STALL_SECONDS}\n")));
+    assert!(CHART.contains(&format!("{stall} > {}\n", STALLED_AFTER.as_secs())));
 }

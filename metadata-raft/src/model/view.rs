@@ -124,6 +124,8 @@ pub fn volume(state: &State, volume: &Volume) -> pb::Volume {
                 name: mirror.name.clone(),
                 role: mirror_role(mirror.role).into(),
             }),
+        // Only the leader has the evidence.
+        health: None,
     }
 }
 
@@ -203,6 +205,7 @@ pub fn snapshot(state: &State, snapshot: &Snapshot) -> pb::Snapshot {
         group_name: group.map(|g| g.name.clone()).unwrap_or_default(),
         replicas_left: 0,
         chunks_left: 0,
+        unavailable: false,
         volume_deleted: volume.is_none_or(|v| v.hidden),
         clones: u32::try_from(clones).unwrap_or(u32::MAX),
     }

@@ -11,9 +11,8 @@ use tonic_health::server::HealthReporter;
 
 use crate::clock::unix_ms;
 use crate::context::Context;
-use crate::dashboard::view::Health;
-use crate::health::collect_health;
-use crate::health::status::{is_missed, only_attaches, volume_health};
+use crate::health::status::{is_missed, only_attaches};
+use crate::health::{Status, collect_health, is_snapshot_unavailable, volume_health};
 use crate::leader::liveness::View;
 use crate::metrics;
 use crate::model::{State, Volume, view};
@@ -26,6 +25,7 @@ pub const SERVICE: &str = "ashlar.metadata.v1.Metadata";
 #[derive(Default)]
 struct Counts {
     ok: u64,
+    unknown: u64,
     degraded: u64,
     waiting: u64,
     attached: u64,
@@ -36,7 +36,7 @@ struct Counts {
 
 impl Counts {
     /// For a deleted volume, only the replicas count.
-    fn add(&mut self, state: &State, volume: &Volume) {
+    fn add(&mut self, view: &View<'_>, volume: &Volume) {
         for (_, replica) in volume.all_replicas() {
             match replica.state {
                 ReplicaState::InSync => self.in_sync += 1,
@@ -47,12 +47,13 @@ impl Counts {
         if volume.hidden {
             return;
         }
-        match volume_health(volume) {
-            Health::Waiting => self.waiting += 1,
-            Health::Degraded => self.degraded += 1,
-            Health::Ok => self.ok += 1,
+        match volume_health(view, volume).status {
+            Status::Waiting | Status::Unavailable => self.waiting += 1,
+            Status::Degraded => self.degraded += 1,
+            Status::Unknown => self.unknown += 1,
+            Status::Ok => self.ok += 1,
         }
-        self.attached += u64::from(state.writer(volume).is_some());
+        self.attached += u64::from(view.state.writer(volume).is_some());
     }
 }
 
@@ -111,10 +112,11 @@ pub(crate) async fn report_health(cx: Arc<Context>, health: HealthReporter) {
 fn collect_cluster(scrape: &Scrape, state: &State, view: &View<'_>) {
     let mut counts = Counts::default();
     for volume in state.volumes() {
-        counts.add(state, volume);
+        counts.add(view, volume);
     }
     let put = |metric: &Metric, label: &str, value: u64| scrape.set(metric, &[label], value);
     put(&metrics::VOLUMES, "ok", counts.ok);
+    put(&metrics::VOLUMES, "unknown", counts.unknown);
     put(&metrics::VOLUMES, "degraded", counts.degraded);
     put(&metrics::VOLUMES, "waiting", counts.waiting);
     scrape.set(&metrics::VOLUMES_ATTACHED, &[], counts.attached);
@@ -127,7 +129,12 @@ fn collect_cluster(scrape: &Scrape, state: &State, view: &View<'_>) {
 
     let [pending, ready, deleting, hidden] = state.snapshots().counts();
     scrape.set(&metrics::SNAPSHOTS, &["pending"], pending);
+    let snapshots = state.snapshots().iter();
+    let unavailable = snapshots.filter(|s| is_snapshot_unavailable(view, s));
+    let unavailable = unavailable.count();
+    let ready = ready.saturating_sub(unavailable);
     scrape.set(&metrics::SNAPSHOTS, &["ready"], ready);
+    scrape.set(&metrics::SNAPSHOTS, &["unavailable"], unavailable);
     scrape.set(&metrics::SNAPSHOTS, &["deleting"], deleting);
     scrape.set(&metrics::SNAPSHOTS, &["hidden"], hidden);
 

@@ -1,4 +1,4 @@
-//! Periodic I/O reports to the metadata leader, for the dashboard and `ashlar top`.
+//! Periodic I/O reports to the metadata leader, for health, the dashboard and `ashlar top`.
 //!
 //! A client without volumes also reports: its supported feature level caps that of the cluster.
 //!
@@ -7,11 +7,11 @@
 //!   of a failed one.
 //! - A report costs one query per worker, and nothing per request.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ashlar_platform::level;
-use ashlar_proto::ids::{ClientId, VolumeId};
+use ashlar_proto::ids::{ClientId, DiskId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -104,8 +104,18 @@ impl Baseline {
             in_flight: u32::try_from(now.requests_in_flight).unwrap_or(u32::MAX),
             stall_us: now.current_stall_us,
             errors: now.errors.saturating_sub(before.errors),
+            unconnected_disk_ids: unconnected(now),
+            opening: !now.serving,
         })
     }
+}
+
+/// The disks that the volume needs and has no connection to. A secondary connects to none.
+fn unconnected(stats: &VolumeStats) -> Vec<Vec<u8>> {
+    let needed = stats.replicas.iter().filter(|r| r.state != "stale");
+    let missing = needed.filter(|r| !r.connected && stats.sharing != "forwarder");
+    let disks: BTreeSet<DiskId> = missing.filter_map(|r| r.disk_id.parse().ok()).collect();
+    disks.into_iter().map(DiskId::to_vec).collect()
 }
 
 /// Number of requests between two looks at a histogram, the sum of their times, and the bound that 99 of 100 kept.

@@ -6,6 +6,7 @@ mod convert;
 mod heartbeat;
 mod metrics;
 mod offline_rebuild;
+mod probe;
 mod rebuild_traces;
 
 pub use self::admin::AdminService;
@@ -13,6 +14,10 @@ pub(crate) use self::convert::replica_info;
 pub use self::heartbeat::run as register_and_report;
 pub use self::metrics::observe;
 pub use self::offline_rebuild::OfflineRebuilder;
+
+// For the simulator.
+#[doc(hidden)]
+pub use self::heartbeat::disk_status;
 
 // Released name.
 #[doc(hidden)]

@@ -14,6 +14,7 @@ mod admin;
 mod api;
 mod completions;
 mod counters;
+mod echo;
 mod fencing;
 mod inflight;
 pub mod invariants;
@@ -36,6 +37,7 @@ pub use self::api::{
     PeerId, PullPace, ReplicaStatus,
 };
 pub use self::counters::EngineCounters;
+pub(crate) use self::echo::ECHO_BLOCKS;
 use self::fencing::Fencing;
 use self::inflight::InflightTable;
 use self::rebuild::PullSlot;

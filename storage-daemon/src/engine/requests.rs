@@ -58,6 +58,11 @@ impl<S: ChunkStore> DiskEngine<S> {
         if let RequestBody::Present(present) = &request.body {
             return self.on_present(now, conn, &request, present, out);
         }
+        if let RequestBody::Write(write) = &request.body
+            && volume.is_nil()
+        {
+            return self.echo(conn, id, write, out);
+        }
         if let Err(fault) = self.ticket_check.admit(&mut connection.pass, &request) {
             if connection.pass.is_news() {
                 tracing::warn!(%volume, epoch = request.epoch.0, conn = conn.0, %fault, "refusing a request");

@@ -5,10 +5,13 @@
 //!   [`MISSING_FOR`] more, because it may be busy or opening.
 //! - A disk that its daemon no longer has is dead at once, but is lost no sooner than others.
 //! - A hung disk is dead at once, and is lost if it stays hung.
-//! - A new leader presumes all nodes alive for one grace period.
+//! - So is a disk that no other node reaches ([`data_paths`]).
+//! - A new leader presumes all nodes alive for one grace period. That is no evidence of health.
 //! - A stall of the leader does not count against any node ([`Liveness::look`]).
 
 pub(crate) mod client_levels;
+pub(crate) mod client_trouble;
+pub mod data_paths;
 pub(crate) mod layers;
 pub(crate) mod node_identity;
 pub(crate) mod replica_gc;
@@ -18,6 +21,7 @@ mod scripted;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod ticket_reports;
+pub(crate) mod unknown_replicas;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -26,11 +30,14 @@ use std::time::{Duration, Instant};
 use ashlar_proto::ids::{ClientId, DiskId, NodeId, VolumeId};
 
 use self::client_levels::ClientLevels;
+use self::client_trouble::ClientTrouble;
+use self::data_paths::DataPaths;
 use self::layers::DiskLayers;
 use self::node_identity::Owners;
 use self::replica_gc::Remains;
 use self::rollbacks::Rollbacks;
 use self::ticket_reports::TicketReports;
+use self::unknown_replicas::UnknownReplicas;
 use crate::model::{AttachMode, Attachment, Disk, State, Volume};
 use crate::planner::DiskView;
 
@@ -116,6 +123,9 @@ pub struct Liveness {
     pub client_levels: ClientLevels,
     /// The daemon that owns each node id.
     pub(crate) owners: Owners,
+    pub(crate) data_paths: DataPaths,
+    pub(crate) client_trouble: ClientTrouble,
+    pub(crate) unknown_replicas: UnknownReplicas,
     #[cfg(test)]
     pub(crate) scripted: scripted::Scripted,
 }
@@ -153,6 +163,7 @@ impl Liveness {
             .chain(self.clients.values_mut())
             .chain(self.client_levels.heard_at())
             .chain(self.served.values_mut())
+            .chain(self.data_paths.heard_at())
             .chain(self.hung.values_mut())
             .chain(self.rebuilds.values_mut())
             .chain(&mut self.leading_since);
@@ -169,6 +180,7 @@ impl Liveness {
         self.clients.clear();
         self.client_levels.forget();
         self.served.clear();
+        self.data_paths = DataPaths::default();
     }
 
     /// For how long this member has led, and had its majority, without the time in which it stood still.
@@ -293,6 +305,7 @@ impl Liveness {
         self.layers.remove(&disk);
         self.remains.remove(&disk);
         self.rollbacks.forget(disk);
+        self.unknown_replicas.forget(disk);
     }
 
     /// A node was removed.
@@ -302,6 +315,7 @@ impl Liveness {
         self.speaks.remove(&node);
         self.tickets.forget(node);
         self.owners.forget(node);
+        self.data_paths.forget(node);
     }
 
     /// Counts an answer to a heartbeat.
@@ -377,6 +391,19 @@ impl Liveness {
     }
 }
 
+/// What the leader can prove of a disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Evidence {
+    /// Its daemon reports it as working, and other nodes reach it, if any probe it.
+    Confirmed,
+    /// A new leader presumes it alive, and has yet to get the reports.
+    Pending,
+    /// Its daemon reports it as working, but no other node has reached it.
+    Doubted,
+    /// It is not alive.
+    Offline,
+}
+
 /// State and liveness at one moment.
 pub struct View<'a> {
     /// The replicated state.
@@ -388,6 +415,44 @@ pub struct View<'a> {
 }
 
 impl View<'_> {
+    pub(crate) fn evidence(&self, disk: DiskId) -> Evidence {
+        let paths = &self.liveness.data_paths;
+        let is_reported = self.liveness.served.contains_key(&disk);
+        #[cfg(test)]
+        let is_reported = is_reported
+            || (self.state.disk(disk)).is_some_and(|d| self.liveness.is_kept_alive(d.node));
+        let is_new_leader = self.liveness.led_for(self.now) < GRACE;
+        if !self.alive(disk) {
+            Evidence::Offline
+        } else if paths.verdict.doubted.contains(&disk) {
+            Evidence::Doubted
+        } else if !is_reported || (is_new_leader && paths.is_pending(disk)) {
+            Evidence::Pending
+        } else {
+            Evidence::Confirmed
+        }
+    }
+
+    /// Whether a new leader has yet to get the reports on some disk. Then the disk is confirmed or
+    /// offline within seconds.
+    pub(crate) fn awaits_reports(&self) -> bool {
+        let mut disks = self.state.disks();
+        disks.any(|disk| self.evidence(disk.id) == Evidence::Pending)
+    }
+
+    /// For how long no other node has reached a disk that its daemon serves.
+    pub(crate) fn unreachable_for(&self, disk: DiskId) -> Option<Duration> {
+        let failure = self.liveness.data_paths.verdict.unreachable.get(&disk);
+        failure.map(|failure| failure.lasted)
+    }
+
+    /// For how long a disk has been silent, hung or unreachable.
+    pub(crate) fn disk_offline_for(&self, disk: DiskId) -> Option<Duration> {
+        let node = self.state.disk(disk)?.node;
+        let age = self.liveness.disk_age(self.now, node, disk);
+        age.max(self.unreachable_for(disk))
+    }
+
     /// Whether the disk's node still reports it as served.
     pub fn is_served(&self, disk: DiskId) -> bool {
         let Some(node) = self.state.disk(disk).map(|d| d.node) else {
@@ -429,12 +494,12 @@ impl View<'_> {
         disks.map(|disk| self.replica_bytes(disk, volume.id)).sum()
     }
 
-    /// Whether a disk failed, or nobody told of it for as long as `away`.
+    /// Whether a disk failed, or has been offline for as long as `away`.
     pub fn is_lost(&self, disk: DiskId, away: Option<Duration>) -> bool {
-        let Some(node) = self.state.disk(disk).map(|d| d.node) else {
+        if self.state.disk(disk).is_none() {
             return true;
-        };
-        let age = self.liveness.disk_age(self.now, node, disk);
+        }
+        let age = self.disk_offline_for(disk);
         let is_away = away.zip(age).is_some_and(|(away, age)| age >= away);
         self.liveness.disk(disk).failed || is_away
     }
@@ -469,7 +534,7 @@ impl DiskView for View<'_> {
     }
 
     fn alive(&self, disk: DiskId) -> bool {
-        self.is_served(disk)
+        self.is_served(disk) && self.unreachable_for(disk).is_none()
     }
 
     fn is_gone(&self, disk: DiskId) -> bool {
@@ -479,8 +544,8 @@ impl DiskView for View<'_> {
     fn offline_for(&self, disk: DiskId) -> Duration {
         match self.state.disk(disk) {
             _ if self.alive(disk) => Duration::ZERO,
-            Some(known) if !self.liveness.disk(disk).failed => {
-                let age = self.liveness.disk_age(self.now, known.node, disk);
+            Some(_) if !self.liveness.disk(disk).failed => {
+                let age = self.disk_offline_for(disk);
                 age.unwrap_or_default().min(self.liveness.led_for(self.now))
             }
             _ => Duration::MAX,

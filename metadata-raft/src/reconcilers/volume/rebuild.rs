@@ -9,8 +9,7 @@ use std::time::{Duration, Instant};
 use ashlar_proto::ids::{DiskId, VolumeId};
 
 use crate::context::Context;
-use crate::dashboard::view::Health;
-use crate::health::status::volume_health;
+use crate::health::{Status, redundancy};
 use crate::model::{Command, RequestKey};
 use crate::planner::rebuild::{self, Caps};
 use crate::reconcilers::pacing::{RESYNC_PERIOD, Reconciler};
@@ -69,7 +68,7 @@ async fn round(cx: &Context, attempts: &mut BTreeMap<(VolumeId, DiskId), Attempt
     let plan = cx.with_view(|state, view| {
         let is_missed = |id| {
             let volume = state.volume(id);
-            volume.is_some_and(|v| volume_health(v) == Health::Waiting)
+            volume.is_some_and(|v| redundancy(view, v).status == Status::Waiting)
         };
         let ready = |volume, disk| {
             let last = attempts.get(&(volume, disk));

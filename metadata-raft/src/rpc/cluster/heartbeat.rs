@@ -11,6 +11,7 @@ use super::nodes::{check_level, claim_node, storage_daemon_of};
 use crate::consensus::fault::Fault;
 use crate::context::Context;
 use crate::leader::liveness::DiskReport;
+use crate::leader::liveness::data_paths::{self, Probe};
 use crate::leader::liveness::node_identity::is_registered;
 use crate::leader::liveness::replica_gc::{Answers, answer_number, garbage, volume_bytes};
 use crate::leader::ticket_issuer::trust;
@@ -78,6 +79,7 @@ pub(crate) async fn heartbeat(
         care,
         tickets: None,
         sought_clients: cx.leader.client_search.sought(),
+        probe: None,
     };
     let mut gone = Vec::new();
     let mut rolled_back = BTreeSet::new();
@@ -133,6 +135,7 @@ pub(crate) async fn heartbeat(
                 let (remains, drop) = (liveness.remains_mut(id), &mut response.drop);
                 garbage(&state, id, status, answers, remains, drop, &mut gone);
                 liveness.rollbacks.hear(&state, id, status);
+                liveness.unknown_replicas.hear(&state, id, &status.volumes);
                 let found = liveness.rollbacks.on(&state, id).into_iter();
                 rolled_back.extend(found.filter(|v| state.running_scrub(*v) == 0));
                 let disk = liveness.layers_mut(id);
@@ -150,6 +153,9 @@ pub(crate) async fn heartbeat(
             liveness.hear_client(Instant::now(), client);
         }
     }
+    if known {
+        response.probe = exchange_probes(cx, node, request.probes.as_ref());
+    }
     if cut {
         cx.leader.snapshots.gc_hint().notify_one();
     }
@@ -162,4 +168,24 @@ pub(crate) async fn heartbeat(
         cx.consensus.propose(command).await?;
     }
     Ok(response)
+}
+
+/// Records a daemon's probe results, and returns what it is to probe next.
+fn exchange_probes(
+    cx: &Context,
+    node: NodeId,
+    report: Option<&pb::ProbeReport>,
+) -> Option<pb::ProbeOrders> {
+    {
+        let state = cx.consensus.state();
+        let (mut liveness, now) = (cx.leader.liveness(), Instant::now());
+        match report {
+            Some(report) => liveness.hear_probes(now, node, Probe::all_of(report)),
+            None => liveness.data_paths.forget(node),
+        }
+        if liveness.data_paths.is_due(now) {
+            liveness.judge_data_paths(&state, now);
+        }
+    }
+    report.and_then(|_| cx.with_view(|_, view| data_paths::orders(view, node)))
 }

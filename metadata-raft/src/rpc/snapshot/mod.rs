@@ -10,6 +10,7 @@ use super::convert::{self, snapshot_id, volume_id};
 use crate::clock::unix_ms;
 use crate::consensus::fault::Fault;
 use crate::context::Context;
+use crate::health::is_snapshot_unavailable;
 use crate::leader::liveness::{View, layers};
 use crate::model::{
     Answer, Command, NewSnapshot, Operation, ReserveSnapshots, Snapshot, SnapshotGroup,
@@ -241,6 +242,7 @@ fn message(state: &State, view: &View<'_>, snapshot: &Snapshot) -> pb::Snapshot 
     pb::Snapshot {
         replicas_left: left.replicas,
         chunks_left: left.chunks,
+        unavailable: is_snapshot_unavailable(view, snapshot),
         ..view::snapshot(state, snapshot)
     }
 }

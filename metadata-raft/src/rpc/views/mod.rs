@@ -3,7 +3,10 @@
 //! Invariants:
 //! - A view makes one pass under the state's read lock, and responses are paged.
 //! - No quorum confirms a view, so a leader without one can be inspected (`in_touch`).
+//! - Version 1 has no health `unknown`. A view that would need it fails as unavailable, and the
+//!   router retries it until the new leader has the reports.
 
+mod explain;
 mod nodes;
 mod overview;
 mod protection;
@@ -23,12 +26,12 @@ use self::volumes::rebuilds;
 use crate::consensus::fault::Fault;
 use crate::context::Context;
 use crate::dashboard::view;
-use crate::health::cluster_health;
+use crate::health::{awaits_reports, cluster_health};
 use crate::leader::liveness::View;
 use crate::model::State;
 
 const VIEWS: &str = "v1/overview, v1/health, v1/history, v1/nodes, v1/volumes, v1/rebuilds, v1/snapshots, \
-     v1/schedules, v1/backups, v1/mirrors, v1/audit and v1/usage";
+     v1/schedules, v1/backups, v1/mirrors, v1/audit, v1/usage, v1/explain and v1/unknown-replicas";
 
 pub(crate) fn state_name(state: ReplicaState) -> &'static str {
     match state {
@@ -79,14 +82,23 @@ pub(crate) async fn get_view(cx: &Context, request: pb::GetViewRequest) -> Resul
     }
     let no_query = || query::parse::<NoQuery>(&request.query);
     let json = match request.path.as_str() {
-        "v1/health" => no_query().and_then(|_| json(&cluster_health(cx)))?,
-        "v1/overview" => no_query().and_then(|_| json(&overview(cx)))?,
+        "v1/health" => {
+            no_query()?;
+            json(&proved(cx, cluster_health, |report| report.health)?)?
+        }
+        "v1/overview" => {
+            no_query()?;
+            json(&proved(cx, overview, |overview| overview.health)?)?
+        }
+        "v1/explain" => json(&explain::volume(cx, &request.query)?)?,
+        "v1/unknown-replicas" => {
+            no_query().and_then(|_| json(&with_scene(cx, explain::unknown_replicas)))?
+        }
         "v1/nodes" => no_query().and_then(|_| json(&with_scene(cx, nodes::all)))?,
         "v1/rebuilds" => no_query().and_then(|_| json(&rebuilds(cx)))?,
-        "v1/snapshots" => json(&protection::snapshots(
-            &cx.consensus.state(),
-            &request.query,
-        )?)?,
+        "v1/snapshots" => {
+            json(&cx.with_view(|_, view| protection::snapshots(view, &request.query))?)?
+        }
         "v1/schedules" => {
             no_query().and_then(|_| json(&protection::schedules(&cx.consensus.state())))?
         }
@@ -98,6 +110,9 @@ pub(crate) async fn get_view(cx: &Context, request: pb::GetViewRequest) -> Resul
         }
         "v1/volumes" => {
             let wanted = volumes::Wanted::parse(&request.query)?;
+            if awaits_reports(cx) {
+                return Err(too_early().into());
+            }
             json(&with_scene(cx, |s| volumes::page(s, &wanted)))?
         }
         "v1/audit" => {
@@ -113,6 +128,24 @@ pub(crate) async fn get_view(cx: &Context, request: pb::GetViewRequest) -> Resul
         _ => return Err(Status::not_found(format!("unknown view; the views are {VIEWS}")).into()),
     };
     Ok(pb::View { json })
+}
+
+/// Builds a view, unless it would report `ok` without the evidence.
+fn proved<T>(
+    cx: &Context,
+    build: impl FnOnce(&Context) -> T,
+    health: impl FnOnce(&T) -> view::ClusterHealth,
+) -> Result<T, Status> {
+    let is_early = awaits_reports(cx);
+    let built = build(cx);
+    match is_early && health(&built) == view::ClusterHealth::Ok {
+        true => Err(too_early()),
+        false => Ok(built),
+    }
+}
+
+fn too_early() -> Status {
+    Status::unavailable("the new leader has yet to hear of every disk; try again")
 }
 
 pub(crate) fn with_scene<T>(cx: &Context, f: impl FnOnce(&Scene<'_>) -> T) -> T {

@@ -9,8 +9,7 @@ use super::{Scene, state_name, with_scene};
 use crate::clock::unix_ms;
 use crate::context::Context;
 use crate::dashboard::view::{self, Health, Rates, VolumeCounts};
-use crate::health::cluster_health;
-use crate::health::status::volume_health;
+use crate::health::{cluster_health, volume_health};
 use crate::leader::io_stats::SAMPLE_PERIOD;
 use crate::model::view as model_view;
 
@@ -77,7 +76,7 @@ fn cluster_now(scene: &Scene<'_>) -> view::Overview {
             count(&mut now.replicas, state_name(replica.state));
         }
         if !volume.hidden {
-            count_volume(&mut now.volumes, volume_health(volume));
+            count_volume(&mut now.volumes, volume_health(view, volume).status.into());
             let is_attached = state.users(volume).next().is_some();
             now.volumes.attached += u64::from(is_attached);
             now.activity = Rates::and(now.activity, scene.board.volume(view.now, volume.id));

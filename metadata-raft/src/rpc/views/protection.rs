@@ -11,6 +11,8 @@ use tonic::Status;
 use super::query;
 use crate::context::Context;
 use crate::dashboard::view;
+use crate::health::is_snapshot_unavailable;
+use crate::leader::liveness::View;
 use crate::model::{Schedule, Snapshot, SnapshotState, State};
 use crate::rpc::schedules::message;
 use crate::rpc::{backup_requests, mirror};
@@ -26,7 +28,8 @@ struct SnapshotsQuery {
 }
 
 /// The newest snapshots whose name or volume name contains the filter.
-pub(super) fn snapshots(state: &State, query: &str) -> Result<view::Snapshots, Status> {
+pub(super) fn snapshots(view: &View<'_>, query: &str) -> Result<view::Snapshots, Status> {
+    let state = view.state;
     let SnapshotsQuery { filter } = query::parse(query)?;
     let filter = filter.unwrap_or_default().to_lowercase();
     let volume = |s: &Snapshot| state.volume(s.volume).map_or("", |v| v.name.as_str());
@@ -42,6 +45,7 @@ pub(super) fn snapshots(state: &State, query: &str) -> Result<view::Snapshots, S
         created_unix_ms: s.created_unix_ms,
         state: match s.state {
             SnapshotState::Pending => "pending",
+            SnapshotState::Ready if is_snapshot_unavailable(view, s) => "unavailable",
             SnapshotState::Ready => "ready",
             SnapshotState::Deleting { .. } | SnapshotState::Hidden => "deleting",
         }

@@ -4,13 +4,13 @@ use std::cmp::Ordering;
 
 use ashlar_proto::ids::{CHUNK_SIZE, DiskId, ReplicaState};
 use ashlar_proto::rpc::metadata as pb;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use tonic::Status;
 
 use super::{Scene, query, state_name, with_scene};
 use crate::context::Context;
 use crate::dashboard::view::{self, Health, Progress};
-use crate::health::status::volume_health;
+use crate::health::volume_health;
 use crate::model::{Attachment, Volume};
 use crate::planner::DiskView as _;
 
@@ -82,10 +82,10 @@ impl Wanted {
     fn fits(&self, scene: &Scene<'_>, volume: &Volume) -> bool {
         let fits = match self.which {
             Which::All => true,
-            Which::Ok => volume_health(volume) == Health::Ok,
-            Which::Degraded => volume_health(volume) == Health::Degraded,
-            Which::Waiting => volume_health(volume) == Health::Waiting,
-            Which::Unhealthy => volume_health(volume) != Health::Ok,
+            Which::Ok => health(scene, volume) == Health::Ok,
+            Which::Degraded => health(scene, volume) == Health::Degraded,
+            Which::Waiting => health(scene, volume) == Health::Waiting,
+            Which::Unhealthy => health(scene, volume) != Health::Ok,
             Which::Attached => scene.state.users(volume).next().is_some(),
             Which::Detached => scene.state.users(volume).next().is_none(),
         };
@@ -107,7 +107,7 @@ impl Wanted {
             Sort::Name => 0.0,
             Sort::Size => volume.size_bytes as f64,
             Sort::Used => scene.view.volume_bytes(volume) as f64,
-            Sort::Health => f64::from(volume_health(volume) as u8),
+            Sort::Health => f64::from(health(scene, volume) as u8),
             Sort::Iops => rates().iops(),
             Sort::Bytes => rates().bytes_per_second(),
             Sort::Latency => {
@@ -118,13 +118,37 @@ impl Wanted {
     }
 }
 
+fn health(scene: &Scene<'_>, volume: &Volume) -> Health {
+    volume_health(scene.view, volume).status.into()
+}
+
+/// [`view::Volumes`] with the longer rows.
+#[derive(Serialize)]
+pub(super) struct Page {
+    total: u64,
+    page: u64,
+    page_size: u64,
+    volumes: Vec<Row>,
+}
+
+/// A volume with the fields that its released Rust type lacks.
+#[derive(Serialize)]
+struct Row {
+    #[serde(flatten)]
+    volume: view::Volume,
+    /// Names the faulty part; empty if the volume is `ok`.
+    health_reason: String,
+    /// Those of its disks that are offline or unreachable.
+    offline_disk_ids: Vec<String>,
+}
+
 fn user_name(scene: &Scene<'_>, user: &Attachment) -> String {
     let node = scene.state.node(user.node);
     node.map_or_else(|| user.client_name.clone(), |n| n.name.clone())
 }
 
 /// One page of matching volumes. Names sort ascending, other keys descending.
-pub(super) fn page(scene: &Scene<'_>, wanted: &Wanted) -> view::Volumes {
+pub(super) fn page(scene: &Scene<'_>, wanted: &Wanted) -> Page {
     let shown = scene.state.volumes().filter(|v| !v.hidden);
     let fitting = shown.filter(|v| wanted.fits(scene, v));
     let mut volumes: Vec<(f64, &Volume)> = fitting
@@ -137,7 +161,7 @@ pub(super) fn page(scene: &Scene<'_>, wanted: &Wanted) -> view::Volumes {
     let before = (wanted.page - 1).saturating_mul(wanted.page_size);
     let before = usize::try_from(before).unwrap_or(usize::MAX);
     let page = volumes.iter().skip(before).take(wanted.page_size as usize);
-    view::Volumes {
+    Page {
         total: volumes.len() as u64,
         page: wanted.page,
         page_size: wanted.page_size,
@@ -145,15 +169,16 @@ pub(super) fn page(scene: &Scene<'_>, wanted: &Wanted) -> view::Volumes {
     }
 }
 
-fn row(scene: &Scene<'_>, volume: &Volume) -> view::Volume {
+fn row(scene: &Scene<'_>, volume: &Volume) -> Row {
+    let health = volume_health(scene.view, volume);
     let pool = scene.state.pool(volume.pool);
-    view::Volume {
+    let shown = view::Volume {
         id: volume.id.to_string(),
         name: volume.name.clone(),
         pool: pool.map(|p| p.name.clone()).unwrap_or_default(),
         size_bytes: volume.size_bytes,
         used_bytes: scene.view.volume_bytes(volume),
-        health: volume_health(volume),
+        health: health.status.into(),
         attached_to: scene
             .state
             .users(volume)
@@ -163,6 +188,12 @@ fn row(scene: &Scene<'_>, volume: &Volume) -> view::Volume {
         created_unix_ms: volume.created_unix_ms,
         activity: scene.board.volume(scene.view.now, volume.id),
         replicas: replicas(scene, volume),
+    };
+    let offline = volume.disks().into_iter().filter(|d| !scene.view.alive(*d));
+    Row {
+        volume: shown,
+        health_reason: health.reason(scene.view),
+        offline_disk_ids: offline.map(|disk| disk.to_string()).collect(),
     }
 }
 
@@ -201,6 +232,15 @@ fn replica(scene: &Scene<'_>, volume: &Volume, disk: DiskId) -> view::Replica {
     }
 }
 
+/// The progress of the volume's running rebuilds, by target disk.
+pub(super) fn rebuild_percents(scene: &Scene<'_>, volume: &Volume) -> Vec<(DiskId, u32)> {
+    let percent = |disk| {
+        let progress = progress(scene.board.rebuild(disk, volume.id)?, volume)?;
+        Some((disk, progress.percent as u32))
+    };
+    volume.disks().into_iter().filter_map(percent).collect()
+}
+
 fn progress(pace: &pb::RebuildPace, volume: &Volume) -> Option<Progress> {
     let groups = volume.groups.len().max(1) as u64;
     let chunks = volume.size_bytes.div_ceil(CHUNK_SIZE).div_ceil(groups);
@@ -232,11 +272,7 @@ pub(super) fn rebuilds(cx: &Context) -> view::Rebuilds {
 
 fn list_rebuilds(scene: &Scene<'_>) -> (u64, Vec<view::Rebuild>) {
     let (mut total, mut found) = (0, Vec::new());
-    for volume in scene
-        .state
-        .volumes()
-        .filter(|v| volume_health(v) != Health::Ok)
-    {
+    for volume in scene.state.volumes().filter(|v| v.is_behind()) {
         let behind = |r: &view::Replica| r.state != state_name(ReplicaState::InSync);
         for replica in replicas(scene, volume).into_iter().filter(behind) {
             total += 1;

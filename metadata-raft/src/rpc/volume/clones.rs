@@ -10,14 +10,14 @@ use ashlar_proto::rpc::metadata as pb;
 use tonic::Status;
 
 use super::migrate::migrate_clone;
-use super::{enforces_new_name, propose_volume};
+use super::{enforces_new_name, judged_message, propose_volume};
 use crate::clock::unix_ms;
 use crate::consensus::fault::{Fault, unexpected};
 use crate::context::Context;
 use crate::leader::liveness::{View, layers};
 use crate::model::{
     Answer, CloneVolume, NewSnapshot, Operation, RequestKey, ReserveSnapshots, Source, State,
-    Volume, no_such_pool, validate, view,
+    Volume, no_such_pool, validate,
 };
 use crate::planner::relocation::{self, migrate};
 use crate::rpc::convert::{self, round_up, snapshot_id, volume_id};
@@ -137,8 +137,8 @@ pub(crate) async fn end_revert(
 }
 
 /// A volume with the reported progress of its flattening.
-pub(crate) fn message(state: &State, view: &View<'_>, volume: &Volume) -> pb::Volume {
-    let mut message = view::volume(state, volume);
+pub(crate) fn message(view: &View<'_>, volume: &Volume) -> pb::Volume {
+    let mut message = judged_message(view, volume);
     if let Some(flatten) = &mut message.flatten {
         let left = layers::inherited(view.liveness, volume);
         flatten.replicas_left = left.replicas;
@@ -155,7 +155,7 @@ fn plan(
     source: Source,
 ) -> Result<Plan, Fault> {
     if let Some(Answer::Volume(volume)) = state.remembered(key).map(|r| &r.answer) {
-        return Ok(Plan::Existing(Box::new(view::volume(state, volume))));
+        return Ok(Plan::Existing(Box::new(judged_message(view, volume))));
     }
     validate::name("name", &request.name)?;
     if request.must_be_new {
@@ -185,7 +185,7 @@ fn plan(
         clone.min_replicas = min_replicas.unwrap_or(existing.min_replicas);
         return match state.existing_clone(&clone, limits) {
             Some(Ok(Answer::Volume(volume))) => {
-                Ok(Plan::Existing(Box::new(view::volume(state, &volume))))
+                Ok(Plan::Existing(Box::new(judged_message(view, &volume))))
             }
             Some(Ok(other)) => Err(unexpected(&other)),
             Some(Err(refusal)) => Err(refusal.into()),

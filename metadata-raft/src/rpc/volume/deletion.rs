@@ -7,6 +7,7 @@ use super::propose_volume;
 use crate::clock::unix_ms;
 use crate::consensus::fault::Fault;
 use crate::context::Context;
+use crate::health::health_message;
 use crate::model::{Command, Operation, State};
 use crate::rpc::convert::{request_key, volume_id};
 use crate::workflows::maintenance::vacate;
@@ -62,6 +63,7 @@ pub(crate) async fn list_trash(
             labels: volume.labels.clone().into_iter().collect(),
             deleted_unix_ms: entry.deleted_unix_ms,
             expires_unix_ms: entry.expires_unix_ms,
+            health: Some(health_message(view, volume)),
         });
         pb::ListTrashResponse {
             volumes: volumes.collect(),

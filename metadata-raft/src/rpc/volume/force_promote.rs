@@ -12,7 +12,7 @@ use ashlar_proto::ids::{DiskId, GroupIndex, ReplicaState, SnapshotId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
 use tonic::Status;
 
-use super::volume_message;
+use super::{judged_message, volume_message};
 use crate::clock::unix_ms;
 use crate::consensus::fault::{Fault, unexpected};
 use crate::context::Context;
@@ -55,7 +55,7 @@ pub(crate) async fn promote_replica(
         }
         let described = parts.iter().filter_map(|p| describe(state, view, p, disk));
         let described: Vec<_> = described.collect();
-        let volume = state.volume(id).map(|v| messages::volume(state, v));
+        let volume = state.volume(id).map(|v| judged_message(view, v));
         Ok::<_, Refusal>((parts, described, volume))
     })?;
     let epoch = parts.first().map_or(0, |p| p.epoch.0);

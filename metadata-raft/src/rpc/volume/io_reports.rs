@@ -8,6 +8,7 @@ use ashlar_proto::rpc::metadata as pb;
 use crate::consensus::fault::Fault;
 use crate::context::Context;
 use crate::leader::io_stats::is_attached;
+use crate::leader::liveness::client_trouble;
 use crate::model::State;
 use crate::rpc::convert;
 
@@ -33,8 +34,12 @@ pub(crate) async fn report_activity(
         is_attached(&state, volume, client).then_some((volume.id, reported))
     });
     let had: Vec<_> = had.collect();
+    let mut is_troubled = false;
     {
         let mut liveness = cx.leader.liveness();
+        for (volume, report) in &had {
+            is_troubled |= liveness.client_trouble.hear(now, client, *volume, report);
+        }
         liveness
             .client_levels
             .hear(now, client, request.speaks_level);
@@ -48,6 +53,10 @@ pub(crate) async fn report_activity(
         }
     }
     let interval_ms = cx.leader.io_stats.hear_client(now, client, period, &had);
+    let interval_ms = match is_troubled {
+        true => interval_ms.min(client_trouble::REPORT_MS),
+        false => interval_ms,
+    };
     Ok(pb::ReportActivityResponse { interval_ms })
 }
 

@@ -24,13 +24,23 @@ use tonic::Status;
 
 use crate::consensus::fault::{Fault, unexpected};
 use crate::context::Context;
+use crate::health::health_message;
+use crate::leader::liveness::View;
 use crate::model::{Answer, Command, Operation, RequestKey, State, Volume, view};
 
 /// First feature level with commands that require an unused volume name.
 const MUST_BE_NEW_LEVEL: u32 = 2;
 
 pub(crate) fn volume_message(cx: &Context, volume: &Volume) -> pb::Volume {
-    view::volume(&cx.consensus.state(), volume)
+    cx.with_view(|_, view| judged_message(view, volume))
+}
+
+/// A volume with its health.
+pub(crate) fn judged_message(view: &View<'_>, volume: &Volume) -> pb::Volume {
+    pb::Volume {
+        health: Some(health_message(view, volume)),
+        ..view::volume(view.state, volume)
+    }
 }
 
 pub(crate) async fn propose_volume(
@@ -46,11 +56,10 @@ pub(crate) async fn propose_volume(
 
 /// The response to an already executed request.
 pub(crate) fn remembered_volume(cx: &Context, key: &RequestKey) -> Option<pb::Volume> {
-    let state = cx.consensus.state();
-    match state.remembered(key).map(|r| &r.answer) {
-        Some(Answer::Volume(volume)) => Some(view::volume(&state, volume)),
+    cx.with_view(|state, view| match &state.remembered(key)?.answer {
+        Answer::Volume(volume) => Some(judged_message(view, volume)),
         _ => None,
-    }
+    })
 }
 
 pub(crate) fn find_volume(cx: &Context, id: VolumeId) -> Result<Arc<Volume>, Status> {

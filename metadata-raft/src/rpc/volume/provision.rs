@@ -7,13 +7,11 @@ use tonic::Status;
 
 use super::clones::{self, create_clone};
 use super::replan::{Plan, commit_planned, is_refusal};
-use super::{enforces_new_name, propose_volume, remembered_volume};
+use super::{enforces_new_name, judged_message, propose_volume, remembered_volume};
 use crate::clock::unix_ms;
 use crate::consensus::fault::{Fault, unexpected};
 use crate::context::Context;
-use crate::model::{
-    self, Answer, CreateVolume, Operation, Pool, RequestKey, State, validate, view,
-};
+use crate::model::{self, Answer, CreateVolume, Operation, Pool, RequestKey, State, validate};
 use crate::planner::placement::{self, Wish, growth};
 use crate::rpc::convert::{self, round_up, volume_id};
 use crate::rpc::schedules::check_class_schedules;
@@ -92,7 +90,7 @@ fn plan_volume(
     // Skip placement for a retry or an existing volume: the pool may be full by now.
     cx.with_view(|state, view| {
         if let Some(Answer::Volume(volume)) = state.remembered(key).map(|r| &r.answer) {
-            return Ok(Plan::Done(Box::new(view::volume(state, volume))));
+            return Ok(Plan::Done(Box::new(judged_message(view, volume))));
         }
         let mut create = new_volume(state, request, id, created_unix_ms)?;
         if request.must_be_new {
@@ -100,7 +98,7 @@ fn plan_volume(
         }
         if let Some(existing) = state.existing_volume(&create, limits) {
             return match existing? {
-                Answer::Volume(volume) => Ok(Plan::Done(Box::new(view::volume(state, &volume)))),
+                Answer::Volume(volume) => Ok(Plan::Done(Box::new(judged_message(view, &volume)))),
                 other => Err(unexpected(&other)),
             };
         }
@@ -147,7 +145,7 @@ pub(crate) async fn get_volume(
             Some(id) => state.volume(id).filter(|v| !v.hidden),
             None => state.volume_by_name(&request.name),
         };
-        volume.map(|v| clones::message(state, view, v))
+        volume.map(|v| clones::message(view, v))
     });
     let mut volume = found.ok_or_else(|| {
         let shown: String = request
@@ -178,12 +176,11 @@ pub(crate) async fn list_volumes(
         0 => PAGE_MAX,
         size => size.min(PAGE_MAX),
     } as usize;
-    let state = cx.consensus.state();
-    let mut volumes: Vec<_> = state
-        .volumes_by_name_after(&request.page_token)
-        .take(size + 1)
-        .map(|v| view::volume(&state, v))
-        .collect();
+    let mut volumes: Vec<_> = cx.with_view(|state, view| {
+        let page = state.volumes_by_name_after(&request.page_token);
+        let page = page.take(size + 1);
+        page.map(|v| judged_message(view, v)).collect()
+    });
     let more = volumes.len() > size;
     volumes.truncate(size);
     let last = volumes.last().filter(|_| more).map(|v| v.name.clone());

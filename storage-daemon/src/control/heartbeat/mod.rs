@@ -29,7 +29,8 @@ use tonic::{Code, Status};
 use self::last_response::LastResponse;
 use self::orders::Orders;
 use self::registration::{REFUSED_PAUSE, Registration};
-use self::report::{disk_status, warn_nearly_full};
+pub use self::report::disk_status;
+use self::report::warn_nearly_full;
 use super::offline_rebuild::OfflineRebuilder;
 use super::rebuild_traces::Rebuilds;
 use crate::daemon::{Daemon, DiskReport};
@@ -154,6 +155,7 @@ async fn send_heartbeat(
     let request = HeartbeatRequest {
         instance: Some(daemon.instance()),
         claim_only: false,
+        probes: Some(orders.prober.report()),
         accepts_backup_role: true,
         answer: Some(last.number),
         speaks_level: level::spoken(),

@@ -1,4 +1,4 @@
-//! Orders in heartbeat responses: drop a replica, store a layer list, flatten a clone.
+//! Orders in heartbeat responses: drop a replica, store a layer list, flatten a clone, probe disks.
 //!
 //! Invariants:
 //! - The leader repeats an order until a heartbeat shows its effect, so orders may be skipped.
@@ -13,6 +13,7 @@ use ashlar_proto::rpc::metadata::{DropReplica, Flatten, HeartbeatResponse, SetLa
 use futures::future::join_all;
 use tokio::task::JoinHandle;
 
+use crate::control::probe::Prober;
 use crate::daemon::Daemon;
 use crate::engine::{AdminReply, AdminRequest};
 
@@ -22,6 +23,7 @@ pub(super) struct Orders {
     drops: OrderBatch,
     layers: OrderBatch,
     flattens: OrderBatch,
+    pub prober: Prober,
 }
 
 impl Orders {
@@ -34,6 +36,7 @@ impl Orders {
         self.layers.begin(take(&mut response.set_layers), set);
         let flatten = |order| flatten(owner(), order);
         self.flattens.begin(take(&mut response.flatten), flatten);
+        self.prober.follow(daemon, response.probe.take());
     }
 }
 

@@ -29,7 +29,8 @@ pub(super) fn warn_nearly_full(reports: &[DiskReport], nearly_full: &mut BTreeSe
     }
 }
 
-pub(super) fn disk_status(report: &DiskReport) -> DiskStatus {
+/// A disk's part of a heartbeat.
+pub fn disk_status(report: &DiskReport) -> DiskStatus {
     let layers = &report.status.layers;
     let progress = |(volume, _): &(VolumeId, Epoch)| {
         let found = layers.binary_search_by_key(volume, |l| l.volume);

@@ -156,5 +156,6 @@ async fn a_copy_is_promoted_only_when_every_good_one_is_away() {
     // Away, too: then the next one may be promoted, if it is there.
     alone(&cluster, &heartbeat(2, Vec::new())).await;
     refused(promote(&volume, 101, true), "is offline").await;
-    assert_eq!(get(&mut client, "v").await.unwrap(), after);
+    let unchanged = get(&mut client, "v").await.unwrap();
+    assert_eq!(unchanged.revision, after.revision);
 }
