@@ -188,6 +188,32 @@ impl Metadata {
         }
     }
 
+    /// Like [`Self::volumes`], but gives a new leader a moment to judge their health.
+    pub(crate) async fn judged_volumes(&mut self) -> Result<Vec<pb::Volume>> {
+        let mut volumes = self.volumes().await?;
+        for _ in 0..VERDICT_POLLS {
+            if !volumes.iter().any(awaits_verdict) {
+                break;
+            }
+            tokio::time::sleep(VERDICT_PAUSE).await;
+            volumes = self.volumes().await?;
+        }
+        Ok(volumes)
+    }
+
+    /// Like [`Self::volume`], but gives a new leader a moment to judge its health.
+    pub(crate) async fn judged_volume(&mut self, name: &str) -> Result<pb::Volume> {
+        let mut volume = self.volume(name).await?;
+        for _ in 0..VERDICT_POLLS {
+            if !awaits_verdict(&volume) {
+                break;
+            }
+            tokio::time::sleep(VERDICT_PAUSE).await;
+            volume = self.volume(name).await?;
+        }
+        Ok(volume)
+    }
+
     /// A volume by its name or id.
     pub async fn volume(&mut self, name: &str) -> Result<pb::Volume> {
         let request = match uuid::Uuid::parse_str(name) {
@@ -353,6 +379,14 @@ impl Metadata {
         )
         .await
     }
+}
+
+/// A new leader has heard every live node after 2.5 s.
+const VERDICT_POLLS: u32 = 6;
+const VERDICT_PAUSE: Duration = Duration::from_millis(500);
+
+fn awaits_verdict(volume: &pb::Volume) -> bool {
+    crate::volume_state::status(volume) == pb::VolumeStatus::Unknown
 }
 
 /// "Not found" says how to see what there is.

@@ -26,6 +26,23 @@ pub fn writes_blocked(volume: &pb::Volume) -> bool {
     volume.groups.iter().any(|g| in_sync_count(g) < required)
 }
 
+/// The leader's verdict. An older leader gives none, and then the recorded replica states decide.
+pub(crate) fn status(volume: &pb::Volume) -> pb::VolumeStatus {
+    let Redundancy { in_sync, total } = redundancy(volume);
+    match &volume.health {
+        Some(health) => health.status(),
+        None if writes_blocked(volume) => pb::VolumeStatus::Waiting,
+        None if in_sync < total => pb::VolumeStatus::Degraded,
+        None => pb::VolumeStatus::Ok,
+    }
+}
+
+/// The replicas that are recorded as in sync, on disks that are offline or unreachable.
+pub(crate) fn replicas_offline(volume: &pb::Volume) -> usize {
+    let health = volume.health.as_ref();
+    health.map_or(0, |health| health.replicas_offline as usize)
+}
+
 fn in_sync_count(group: &pb::Group) -> usize {
     group
         .replicas

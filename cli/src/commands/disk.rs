@@ -120,6 +120,8 @@ pub struct DiskView {
     service: &'static str,
     alive: bool,
     failed: bool,
+    /// Its daemon serves it, but no other node reaches it on the data path.
+    unreachable: bool,
     data_address: String,
     capacity_bytes: u64,
     used_bytes: u64,
@@ -154,6 +156,7 @@ impl DiskView {
             path: disk.path,
             alive: disk.alive,
             failed: disk.failed,
+            unreachable: disk.unreachable,
             data_address: disk.data_address,
             capacity_bytes: disk.capacity_bytes,
             used_bytes: disk.used_bytes,
@@ -166,6 +169,9 @@ impl DiskView {
 
     fn shown(&self) -> String {
         let mut shown = maintenance::with_state(self.state, self.service);
+        if self.unreachable {
+            shown.push_str(", unreachable");
+        }
         if is_nearly_full(self.used_bytes, self.capacity_bytes) {
             shown.push_str(", nearly full");
         }

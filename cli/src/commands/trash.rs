@@ -55,11 +55,14 @@ struct TrashedView {
     labels: BTreeMap<String, String>,
     deleted_unix_ms: u64,
     expires_unix_ms: u64,
+    /// As of a volume; `unknown` with an older leader.
+    health: &'static str,
 }
 
 impl TrashedView {
     fn new(volume: pb::TrashedVolume) -> Self {
         Self {
+            health: volume.health.unwrap_or_default().status().name(),
             id: output::id_text(&volume.volume_id),
             name: volume.name,
             pool: volume.pool,
@@ -99,6 +102,7 @@ async fn list(pool: Option<&str>, selector: &SelectorArgs, context: &mut Context
         Column::Left("deleted"),
         Column::Left("expires"),
         Column::Left("id"),
+        Column::Left("health"),
     ];
     context.output.list(&views, &header, |v| {
         vec![
@@ -110,6 +114,7 @@ async fn list(pool: Option<&str>, selector: &SelectorArgs, context: &mut Context
             cell(output::time(v.deleted_unix_ms)),
             cell(output::time(v.expires_unix_ms)),
             cell(&v.id),
+            output::health(v.health, v.health == "ok"),
         ]
     })
 }

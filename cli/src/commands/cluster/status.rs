@@ -13,7 +13,7 @@ use crate::commands::Context;
 use crate::error::{Kind, Result};
 use crate::output::{self, Column, cell};
 use crate::size;
-use crate::volume_state::{Redundancy, primary, redundancy, writes_blocked};
+use crate::volume_state::{Redundancy, primary, redundancy, replicas_offline, status};
 
 /// Timeout for querying one member's release.
 const MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -63,6 +63,8 @@ struct StatusView {
     volumes_degraded: usize,
     volumes_waiting: usize,
     replicas_in_sync: usize,
+    /// Those of `replicas_in_sync` whose disks are offline or unreachable.
+    replicas_offline: usize,
     replicas: usize,
 }
 
@@ -71,7 +73,7 @@ pub async fn show(context: &mut Context) -> Result<()> {
     let cluster = context.metadata.cluster().await?;
     let nodes = context.metadata.nodes().await?;
     let disks = context.metadata.disks().await?;
-    let volumes = context.metadata.volumes().await?;
+    let volumes = context.metadata.judged_volumes().await?;
     let mut view = build(cluster, &nodes, &disks, &volumes);
     match context.metadata.view::<HealthReport>("health", &[]).await {
         Ok(report) => {
@@ -126,7 +128,11 @@ pub async fn show(context: &mut Context) -> Result<()> {
         ),
         (
             "Replicas",
-            format!("{} of {} in sync", view.replicas_in_sync, view.replicas),
+            format!(
+                "{} of {} in sync",
+                view.replicas_in_sync.saturating_sub(view.replicas_offline),
+                view.replicas
+            ),
         ),
         ("Releases", releases(&view)),
         (
@@ -288,6 +294,7 @@ fn build(
         volumes_degraded: 0,
         volumes_waiting: 0,
         replicas_in_sync: 0,
+        replicas_offline: 0,
         replicas: 0,
     };
     for node in nodes.iter().filter(|n| !n.release.is_empty()) {
@@ -298,10 +305,15 @@ fn build(
     }
     for volume in volumes {
         let Redundancy { in_sync, total } = redundancy(volume);
-        let waiting = writes_blocked(volume);
+        let status = status(volume);
+        let waiting = matches!(
+            status,
+            pb::VolumeStatus::Waiting | pb::VolumeStatus::Unavailable
+        );
         view.replicas_in_sync += in_sync;
         view.replicas += total;
-        view.volumes_degraded += usize::from(in_sync < total);
+        view.volumes_degraded += usize::from(status != pb::VolumeStatus::Ok);
+        view.replicas_offline += replicas_offline(volume);
         view.volumes_waiting += usize::from(waiting);
     }
     // What the lists alone show. The leader's health model replaces it where that is available.

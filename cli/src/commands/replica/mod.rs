@@ -1,6 +1,7 @@
 //! `ashlar replica`: replica locations and states, manual rebuilds and moves.
 
 pub mod promote;
+mod unknown;
 
 use ashlar_platform::os::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
@@ -56,6 +57,11 @@ pub enum ReplicaCommand {
     /// Writes that the replica missed are lost. Without --accept-data-loss, the command only
     /// reports the possible loss.
     Promote(promote::PromoteArgs),
+    /// List or delete replicas that disks hold and the metadata does not know
+    ///
+    /// Ashlar never deletes them by itself. If their volumes are missing, run `ashlar metadata
+    /// recover --from-disks` instead.
+    Unknown(unknown::UnknownArgs),
 }
 
 #[derive(Serialize)]
@@ -102,6 +108,7 @@ pub async fn run(command: &ReplicaCommand, context: &mut Context) -> Result<()> 
             wait,
         } => move_replica(volume, from, to.as_deref(), *wait, context).await,
         ReplicaCommand::Promote(args) => promote::run(args, context).await,
+        ReplicaCommand::Unknown(args) => unknown::run(args, context).await,
     }
 }
 

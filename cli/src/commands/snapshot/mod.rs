@@ -104,7 +104,7 @@ pub struct SnapshotView {
     number: u32,
     size_bytes: u64,
     created_unix_ms: u64,
-    /// `pending` (being taken), `ready` or `deleting`.
+    /// `pending` (being taken), `ready`, `unavailable` (no usable replica) or `deleting`.
     state: &'static str,
     group_id: Option<String>,
     group: Option<String>,
@@ -130,6 +130,7 @@ impl SnapshotView {
             created_unix_ms: snapshot.created_unix_ms,
             state: match snapshot.state() {
                 pb::SnapshotState::Pending | pb::SnapshotState::Unspecified => "pending",
+                pb::SnapshotState::Ready if snapshot.unavailable => "unavailable",
                 pb::SnapshotState::Ready => "ready",
                 pb::SnapshotState::Deleting => "deleting",
             },
@@ -159,6 +160,10 @@ impl SnapshotView {
         } else {
             self.state.to_owned()
         }
+    }
+
+    fn is_well(&self) -> bool {
+        !matches!(self.state, "pending" | "unavailable")
     }
 
     fn group_text(&self) -> &str {
@@ -210,7 +215,7 @@ pub fn table_of_volume(snapshots: &[SnapshotView], context: &Context) -> Result<
             cell(&s.name),
             cell(size::format(s.size_bytes)),
             cell(output::time(s.created_unix_ms)),
-            health(s.state_text(), s.state != "pending"),
+            health(s.state_text(), s.is_well()),
             cell(s.group_text()),
         ]
     };
@@ -298,7 +303,7 @@ async fn list(
             cell(s.volume_text()),
             cell(size::format(s.size_bytes)),
             cell(output::time(s.created_unix_ms)),
-            health(s.state_text(), s.state != "pending"),
+            health(s.state_text(), s.is_well()),
             cell(s.group_text()),
             cell(&s.id),
         ]

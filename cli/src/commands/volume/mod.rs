@@ -1,6 +1,7 @@
 //! `ashlar volume`: the subcommand list, and create, resize and delete.
 
 mod clone;
+mod explain;
 mod handover;
 mod image;
 mod migrate;
@@ -41,6 +42,11 @@ pub enum VolumeCommand {
     /// Show a volume with its replicas and snapshots
     Show {
         /// Select the volume by name or ID
+        volume: String,
+    },
+    /// Show why a volume is not healthy, what its operations wait for, and how to end each wait
+    Explain {
+        /// Select the volume by name or ID. It may be deleted or in the trash
         volume: String,
     },
     /// Expand a volume, which may be in use
@@ -137,6 +143,7 @@ pub fn run<'a>(command: &'a VolumeCommand, context: &'a mut Context) -> super::R
             Box::pin(view::list(pool.as_deref(), selector, context))
         }
         VolumeCommand::Show { volume } => Box::pin(view::show(volume, context)),
+        VolumeCommand::Explain { volume } => Box::pin(explain::run(volume, context)),
         VolumeCommand::Resize { volume, size } => Box::pin(resize(volume, *size, context)),
         VolumeCommand::Delete { volume, yes } => Box::pin(delete(volume, *yes, context)),
         VolumeCommand::Import(args) => Box::pin(image::import(args, context)),

@@ -15,7 +15,7 @@ use crate::error::Result;
 use crate::output::{self, Column, cell, health};
 use crate::size;
 use crate::volume_state::{
-    Redundancy, is_restoring, mode_name, redundancy, state_name, writes_blocked,
+    Redundancy, is_restoring, mode_name, redundancy, replicas_offline, state_name, status,
 };
 
 #[derive(Serialize)]
@@ -65,14 +65,18 @@ pub struct VolumeView {
     pool: String,
     /// The migration in progress, if any.
     migration: Option<MigrationView>,
-    /// `ok`, `degraded` (replicas are missing), `waiting` (too few replicas for writes) or
-    /// `restoring` (unusable until a backup restore completes).
+    /// `ok`, `degraded` (redundancy is missing), `waiting` (I/O waits), `unknown` (a new leader
+    /// awaits heartbeats) or `restoring` (unusable until a backup restore completes).
     health: &'static str,
+    /// Names the faulty part.
+    health_reason: Option<String>,
     replicas: u32,
     min_replicas: u32,
     limits: Option<modify::LimitsView>,
     groups: usize,
     replicas_in_sync: usize,
+    /// Those of `replicas_in_sync` whose disks are offline or unreachable.
+    replicas_offline: usize,
     replicas_total: usize,
     epoch: u64,
     revision: u64,
@@ -109,24 +113,24 @@ impl VolumeView {
     /// Omits the replica and snapshot lists, which need further requests.
     pub fn new(volume: &pb::Volume) -> Self {
         let Redundancy { in_sync, total } = redundancy(volume);
-        let waiting = writes_blocked(volume);
+        let reason = volume.health.as_ref().map(|health| health.reason.clone());
         Self {
             id: output::id_text(&volume.volume_id),
             name: volume.name.clone(),
             size_bytes: volume.size_bytes,
             pool: volume.pool.clone(),
             migration: MigrationView::of(volume),
-            health: match (waiting, in_sync < total) {
-                _ if is_restoring(volume) => "restoring",
-                (true, _) => "waiting",
-                (false, true) => "degraded",
-                (false, false) => "ok",
+            health: match is_restoring(volume) {
+                true => "restoring",
+                false => status(volume).name(),
             },
+            health_reason: reason.filter(|reason| !reason.is_empty()),
             replicas: volume.replicas,
             min_replicas: volume.min_replicas,
             limits: modify::LimitsView::of(volume),
             groups: volume.groups.len(),
             replicas_in_sync: in_sync,
+            replicas_offline: replicas_offline(volume),
             replicas_total: total,
             epoch: volume.epoch,
             revision: volume.revision,
@@ -194,7 +198,15 @@ impl VolumeView {
     }
 
     fn in_sync_text(&self) -> String {
-        format!("{}/{}", self.replicas_in_sync, self.replicas_total)
+        let online = self.replicas_in_sync.saturating_sub(self.replicas_offline);
+        format!("{online}/{}", self.replicas_total)
+    }
+
+    fn health_text(&self) -> String {
+        match &self.health_reason {
+            Some(reason) => format!("{} ({reason})", self.health),
+            None => self.health.to_owned(),
+        }
     }
 }
 
@@ -204,7 +216,7 @@ pub async fn list(
     selector: &SelectorArgs,
     context: &mut Context,
 ) -> Result<()> {
-    let mut volumes = context.metadata.volumes().await?;
+    let mut volumes = context.metadata.judged_volumes().await?;
     volumes.retain(|volume| selector.matches(&volume.labels));
     if let Some(pool) = pool {
         volumes.retain(|v| v.pool == pool);
@@ -241,7 +253,7 @@ pub async fn list(
 
 /// Runs `volume show`.
 pub async fn show(name: &str, context: &mut Context) -> Result<()> {
-    let volume = context.metadata.volume(name).await?;
+    let volume = context.metadata.judged_volume(name).await?;
     let disks: BTreeMap<Vec<u8>, pb::Disk> = context
         .metadata
         .disks()
@@ -287,7 +299,7 @@ pub async fn show(name: &str, context: &mut Context) -> Result<()> {
             "Pool",
             MigrationView::text(&view.pool, view.migration.as_ref()),
         ),
-        ("Health", view.health.to_owned()),
+        ("Health", view.health_text()),
         (
             "Replicas",
             format!(
