@@ -84,7 +84,7 @@ fn csi_group(id: SnapshotGroupId, members: &[pb::Snapshot]) -> rpc::VolumeGroupS
         group_snapshot_id: id.to_string(),
         snapshots: members.iter().map(csi_snapshot).collect(),
         creation_time: created.map(timestamp),
-        ready_to_use: true,
+        ready_to_use: members.iter().all(|member| !member.unavailable),
     }
 }
 

@@ -8,6 +8,7 @@ mod capacity;
 mod create;
 mod expand;
 pub mod group;
+mod health;
 mod publish;
 pub mod snapshot_common;
 pub mod snapshot_metadata;
@@ -25,7 +26,7 @@ use ashlar_proto::rpc::metadata as pb;
 use tonic::{Request, Response, Status};
 
 use crate::clients::metadata::Metadata;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::locks::Locks;
 use crate::params::storage_class::context_of_labels;
 use crate::params::{validate, volume_id};
@@ -35,7 +36,7 @@ use crate::rpc::{self, ControllerServiceCapability, controller_service_capabilit
 use crate::rwx::controller::Shares;
 
 /// What the controller can do.
-const CAPABILITIES: [Capability; 14] = [
+const CAPABILITIES: [Capability; 16] = [
     Capability::CreateDeleteVolume,
     Capability::PublishUnpublishVolume,
     Capability::ListVolumes,
@@ -50,6 +51,8 @@ const CAPABILITIES: [Capability; 14] = [
     Capability::ListSnapshots,
     Capability::GetSnapshot,
     Capability::CloneVolume,
+    Capability::GetVolumeHealth,
+    Capability::ListVolumeHealth,
 ];
 
 /// The service.
@@ -106,10 +109,6 @@ fn published_nodes(volume: &pb::Volume, users: &HashMap<VolumeId, Vec<String>>) 
 
 fn answer<T>(result: Result<T>) -> Answer<T> {
     Ok(Response::new(result?))
-}
-
-fn unsupported<T>(what: &'static str) -> Answer<T> {
-    Err(Error::Unsupported(what).into())
 }
 
 #[tonic::async_trait]
@@ -202,20 +201,16 @@ impl Controller for ControllerService {
 
     async fn controller_list_volume_health(
         &self,
-        _: Request<rpc::ControllerListVolumeHealthRequest>,
+        request: Request<rpc::ControllerListVolumeHealthRequest>,
     ) -> Answer<rpc::ControllerListVolumeHealthResponse> {
-        unsupported(
-            "volume health is not supported over CSI; see `ashlar volume list` and the metrics",
-        )
+        answer(self.list_health(request.into_inner()).await)
     }
 
     async fn controller_get_volume_health(
         &self,
-        _: Request<rpc::ControllerGetVolumeHealthRequest>,
+        request: Request<rpc::ControllerGetVolumeHealthRequest>,
     ) -> Answer<rpc::ControllerGetVolumeHealthResponse> {
-        unsupported(
-            "volume health is not supported over CSI; see `ashlar volume show` and the metrics",
-        )
+        answer(self.health(request.into_inner()).await)
     }
 
     async fn create_snapshot(

@@ -88,7 +88,7 @@ pub fn csi_snapshot(snapshot: &pb::Snapshot) -> rpc::Snapshot {
             .map_or_else(String::new, |id| id.to_string()),
         source_volume_id: volume_id::format(&snapshot.volume_id),
         creation_time: Some(timestamp(snapshot.created_unix_ms)),
-        ready_to_use: is_ready(snapshot),
+        ready_to_use: is_ready(snapshot) && !snapshot.unavailable,
         group_snapshot_id: group.map_or_else(String::new, |id| id.to_string()),
         accessible_topology: Vec::new(),
     }

@@ -34,18 +34,20 @@ fn read_token(token: &str) -> Result<&str> {
 }
 
 impl ControllerService {
-    pub(super) async fn list(
+    /// One page of volumes, and the token of the next.
+    pub(super) async fn page(
         &self,
-        request: rpc::ListVolumesRequest,
-    ) -> Result<rpc::ListVolumesResponse> {
-        let wanted = u32::try_from(request.max_entries)
-            .map_err(|_| Error::invalid("max_entries", "is negative"))?;
+        max_entries: i32,
+        starting_token: &str,
+    ) -> Result<(Vec<pb::Volume>, String)> {
+        let wanted =
+            u32::try_from(max_entries).map_err(|_| Error::invalid("max_entries", "is negative"))?;
         let page_size = match wanted {
             0 => PAGE_MAX,
             wanted => wanted.min(PAGE_MAX),
         };
         let ask = pb::ListVolumesRequest {
-            page_token: read_token(&request.starting_token)?.to_owned(),
+            page_token: read_token(starting_token)?.to_owned(),
             page_size,
         };
         let page = self
@@ -54,6 +56,19 @@ impl ControllerService {
                 c.list_volumes(q).await
             })
             .await?;
+        let next_token = match page.next_page_token.as_str() {
+            "" => String::new(),
+            name => format!("{TOKEN_PREFIX}{name}"),
+        };
+        Ok((page.volumes, next_token))
+    }
+
+    pub(super) async fn list(
+        &self,
+        request: rpc::ListVolumesRequest,
+    ) -> Result<rpc::ListVolumesResponse> {
+        let page = self.page(request.max_entries, &request.starting_token);
+        let (volumes, next_token) = page.await?;
         let users = self.users_of_shares().await?;
         let entry = |volume: &pb::Volume| rpc::list_volumes_response::Entry {
             volume: Some(csi_volume(volume)),
@@ -61,12 +76,8 @@ impl ControllerService {
                 published_node_ids: published_nodes(volume, &users),
             }),
         };
-        let next_token = match page.next_page_token.as_str() {
-            "" => String::new(),
-            name => format!("{TOKEN_PREFIX}{name}"),
-        };
         Ok(rpc::ListVolumesResponse {
-            entries: page.volumes.iter().map(entry).collect(),
+            entries: volumes.iter().map(entry).collect(),
             next_token,
         })
     }

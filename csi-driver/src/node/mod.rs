@@ -255,7 +255,7 @@ impl Node for NodeService {
         &self,
         _: Request<rpc::NodeGetVolumeHealthRequest>,
     ) -> Answer<rpc::NodeGetVolumeHealthResponse> {
-        Err(Error::Unsupported("volume health is not supported over CSI; see the metrics").into())
+        Err(Error::Unsupported("volume health comes from the controller service").into())
     }
 
     async fn node_get_storage_health(
