@@ -173,12 +173,7 @@ fn may_move(state: &State, view: &dyn DiskView, volume: &Volume, from: DiskId) -
         && !volume.groups.iter().any(would_stay);
     let alone = volume.parent.is_none() && state.clones_of(volume.id, None).next().is_none();
     let free = state.migration(volume.id).is_none() && !volume.wants_local();
-    whole
-        && alone
-        && free
-        && !volume.hidden
-        && volume.reverting.is_none()
-        && !volume.is_snapshot_pending()
+    whole && alone && free && volume.reverting.is_none() && !volume.is_snapshot_pending()
 }
 
 /// Disks that a replica leaves, or that are still to get one. Where one is behind that was whole, and perhaps stays so for long, little will

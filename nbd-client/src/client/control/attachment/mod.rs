@@ -3,6 +3,7 @@
 //! Invariant: each engine request that expects a response yields exactly one event, however often
 //! it is retried, unless the volume's tasks are cancelled.
 
+mod deleted;
 mod sharing;
 mod snapshot_reader;
 pub(in crate::client) mod tickets;
@@ -574,7 +575,13 @@ impl Volume {
         if let Some(snapshot) = self.snapshot {
             return self.refresh_snapshot(snapshot).await;
         }
-        let volume = match self.get_volume().await {
+        let found = match self.get_volume().await {
+            Err(status) if status.code() == Code::NotFound && self.care => {
+                self.get_deleted_volume().await
+            }
+            found => found,
+        };
+        let volume = match found {
             Ok(volume) => volume,
             Err(status) if status.code() == Code::NotFound => return Some(SessionEvent::Deleted),
             Err(status) => {
