@@ -42,6 +42,11 @@ impl MaintenanceBoard {
         self.lock().awaited.insert(volume, until);
     }
 
+    /// Withdraws the request of [`Self::await_closed`].
+    pub(crate) fn stop_awaiting(&self, volume: VolumeId) {
+        self.lock().awaited.remove(&volume);
+    }
+
     /// Whether the volume's maintenance makes no progress.
     pub(crate) fn is_stalled(&self, volume: VolumeId) -> bool {
         self.lock().turns.in_vain(volume).is_some()
@@ -97,11 +102,13 @@ impl MaintenanceBoard {
         let volumes = volumes.filter_map(|id| state.volume(*id));
         // Skip work that completed since the last round.
         let volumes = volumes.filter(|v| v.is_in_care() || state.is_to_be_cared_for(v));
+        // An unpublish waits for the clean close (W12), so a longer job resumes after it.
+        let is_revoking = |v: &Volume| state.is_left_open(v) && board.awaited.contains_key(&v.id);
         let volumes = volumes.map(|v| pb::Care {
             volume_id: v.id.to_vec(),
             volume_name: v.name.clone(),
             first_open: !v.opened_once,
-            only_open: !state.is_to_be_held(v),
+            only_open: !state.is_to_be_held(v) || is_revoking(v),
         });
         Some(pb::CareOrders {
             volumes: volumes.collect(),

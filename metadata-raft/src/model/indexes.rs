@@ -50,6 +50,7 @@ pub(super) struct VolumeIndexes {
     /// Attached volumes with rebuilding replicas.
     rebuilds: BTreeSet<VolumeId>,
     has_replaced_replicas: BTreeSet<VolumeId>,
+    /// Volumes with data that have out-of-sync replicas and no writer.
     needs_offline_rebuild: BTreeSet<VolumeId>,
     needs_local_replica: BTreeSet<VolumeId>,
     /// Clones whose replicas do not exist yet.
@@ -145,7 +146,7 @@ impl VolumeIndexes {
         self.rebuilding
     }
 
-    /// Adds or removes the entries that depend on the volume alone.
+    /// Adds or removes the entries of a volume.
     pub(super) fn update(&mut self, volume: &Volume, add: bool) {
         let count = |n: &mut u32| *n = if add { *n + 1 } else { *n - 1 };
         let sum = |n: &mut u64, bytes: u64| *n = if add { *n + bytes } else { *n - bytes };
@@ -184,6 +185,9 @@ impl VolumeIndexes {
                 set(&mut self.unmade_clones, id, add);
             }
         }
+        if volume.is_left_to_care() && volume.has_content() && volume.is_behind() {
+            set(&mut self.needs_offline_rebuild, id, add);
+        }
         if volume.draws_to().is_some() {
             set(&mut self.needs_local_replica, id, add);
         }
@@ -196,11 +200,6 @@ impl VolumeIndexes {
             (false, true) => self.by_name.insert(volume.name.clone(), id),
             (false, false) => self.by_name.remove(&volume.name),
         };
-    }
-
-    /// This index also depends on evictions, which are kept beside the volume.
-    pub(super) fn set_needs_offline_rebuild(&mut self, volume: VolumeId, is_needed: bool) {
-        set(&mut self.needs_offline_rebuild, volume, is_needed);
     }
 
     /// Adds or removes one use of each node.

@@ -336,7 +336,6 @@ pub fn check_state(state: &State) -> Check {
             "volume without pool",
         )?;
         indexes.update(volume, true);
-        indexes.set_needs_offline_rebuild(*id, state.needs_care(volume));
         for (_, replica) in volume.all_replicas() {
             require(
                 state.topology.disks().contains_key(&replica.disk),

@@ -7,22 +7,33 @@ use super::volume::Volume;
 /// The feature level from which on daemons care for volumes that have readers.
 const BESIDE_READERS: u32 = 2;
 
+/// The feature level from which every volume without a primary gets maintenance, and any
+/// unreachable primary can be evicted.
+const UNRESTRICTED: u32 = 5;
+
 impl State {
-    /// Whether a storage daemon may hold the volume: nobody writes to it or is about to, and there is something of it on its disks.
+    /// Whether publications, multi-attach clients and unfinished reverts allow maintenance.
+    pub(crate) fn maintains_every_volume(&self) -> bool {
+        self.level().0 >= UNRESTRICTED
+    }
+
+    /// Whether a storage daemon may attach the volume: it has data, and no client writes to it.
     pub fn may_be_cared_for(&self, volume: &Volume) -> bool {
         let is_read = !volume.readers.is_empty();
         self.is_quiet(volume) && (!is_read || self.cares_beside_readers())
     }
 
-    /// Whether something of a volume is to be rebuilt and somebody has to hold it for that, as nobody writes to it or is about to. What was
-    /// never opened has nothing to rebuild, and who opens it first is to know that.
+    /// Whether a volume needs a maintenance attachment for a rebuild. A volume that was never
+    /// opened has nothing to rebuild.
     pub fn needs_care(&self, volume: &Volume) -> bool {
         self.is_quiet(volume) && volume.is_behind()
     }
 
-    /// Whether nobody writes to a volume: nobody has it or is about to, or who has it is away (R11).
+    /// Whether a volume has data and no writer. Below [`UNRESTRICTED`], it also must not expect one,
+    /// unless that is an evicted client (R11).
     fn is_quiet(&self, volume: &Volume) -> bool {
-        volume.is_quiet() || (self.absent(volume.id).is_some() && volume.has_content())
+        let is_eligible = self.maintains_every_volume() || self.absent(volume.id).is_some();
+        volume.is_quiet() || (is_eligible && volume.is_left_to_care() && volume.has_content())
     }
 
     /// Whether one may do so beside readers (R10). Members of the first release apply the same log, and would refuse it.

@@ -255,7 +255,8 @@ impl State {
 
     /// Volumes that somebody has to hold so that they can be rebuilt, in the order of identities.
     pub fn neglected(&self) -> impl Iterator<Item = VolumeId> {
-        self.indexes.needs_offline_rebuild()
+        let ids = self.indexes.needs_offline_rebuild();
+        ids.filter(|id| self.volume(*id).is_some_and(|v| self.needs_care(v)))
     }
 
     /// Clones whose replicas nobody has made yet.
@@ -389,10 +390,10 @@ impl State {
             if self.level().0 >= rebuilt::LEVEL {
                 self.rebuilt.follow(&before, &next);
             }
-            self.index(&before, false);
+            self.indexes.update(&before, false);
         }
         let next = Arc::new(next);
-        self.index(&next, true);
+        self.indexes.update(&next, true);
         if !next.is_unused() {
             self.idle.remove(&next.id);
         }
@@ -403,7 +404,7 @@ impl State {
 
     /// Removes a volume with its snapshots, and remembers what its disks are to drop; what was kept for it alone goes, too.
     fn uninstall(&mut self, volume: &Arc<Volume>) {
-        self.index(volume, false);
+        self.indexes.update(volume, false);
         self.volumes.remove(&volume.id);
         self.snapshots.remove_volume(volume.id);
         self.promotions.remove(&volume.id);
@@ -427,12 +428,5 @@ impl State {
         if let Some(parent) = volume.parent {
             self.release(parent);
         }
-    }
-
-    /// Adds or takes away what the derived indexes say of a volume.
-    fn index(&mut self, volume: &Volume, add: bool) {
-        self.indexes.update(volume, add);
-        let is_needed = add && self.needs_care(volume);
-        self.indexes.set_needs_offline_rebuild(volume.id, is_needed);
     }
 }

@@ -11,7 +11,7 @@
 //! - at most one snapshot number is reserved and not settled, the highest (docs/internals/snapshots.md, S1);
 //! - a hidden volume has live snapshots or is in the trash, and nobody uses it or may;
 //! - only a clone's replicas inherit, and one that does not never begins to (docs/internals/snapshots.md, C1 to C7);
-//! - a volume that is being reverted, or that a backup is restored to, is opened for that only.
+//! - a volume that is being reverted, or that a backup is restored to, is opened only for that or for maintenance.
 
 use std::collections::BTreeMap;
 

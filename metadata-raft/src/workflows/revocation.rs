@@ -23,14 +23,23 @@ pub(crate) async fn await_revocation(
     revision: u64,
 ) -> Result<(), Fault> {
     let began = Instant::now();
+    let mut awaits_close = false;
     loop {
         // Subscribe before the check, so that no keep-alive is missed.
         let news = cx.leader.sharers.next_report();
         let followed = |holder| cx.leader.sharers.followed(id, holder);
         let parting = cx.consensus.state().parting(id, revision, followed);
         match parting {
-            Parting::Over => return Ok(()),
-            Parting::Open => cx.leader.maintenance.await_closed(id),
+            Parting::Over => {
+                if awaits_close {
+                    cx.leader.maintenance.stop_awaiting(id);
+                }
+                return Ok(());
+            }
+            Parting::Open => {
+                awaits_close = true;
+                cx.leader.maintenance.await_closed(id);
+            }
             Parting::Holder { client, epoch } if cx.leader.is_sharer_unreachable(id, client) => {
                 revoke_unreachable_primary(cx, id, client, epoch).await?;
             }

@@ -51,9 +51,6 @@ impl State {
         };
         self.indexes
             .count_node_uses(before.iter().map(|a| a.node), false);
-        let volume = self.volumes.get(&id);
-        let is_neglected = volume.is_some_and(|v| self.needs_care(v));
-        self.indexes.set_needs_offline_rebuild(id, is_neglected);
     }
 
     pub(in crate::model) fn set_aside(

@@ -2,8 +2,7 @@
 //!
 //! Invariants:
 //! - A published volume opens only on a node with a publication, and cannot be published while a
-//!   primary is elsewhere. Maintenance attachments need none and survive an unpublish: they fence
-//!   for multi-attach (W12), or work beside readers (R10) or for an evicted client (R11).
+//!   primary is elsewhere. Maintenance attachments need no publication, and survive an unpublish.
 //! - Unpublishing detaches the primary in the same command: a new epoch, and not clean. The next
 //!   open fences the replicas before any I/O (R1). A forced detach does the same, with or without a
 //!   publication.
@@ -263,6 +262,7 @@ impl State {
         if let Some(holder) = self.absent(id).or(volume.holder.as_ref())
             && volume.publications.is_empty()
             && !volume.is_read_in_care()
+            && !(holder.mode == AttachMode::Care && self.maintains_every_volume())
             && !self.is_on(holder.node, name)
         {
             return Err(Refusal::precondition(format!(

@@ -1,8 +1,8 @@
 //! Commands that revert a volume to a snapshot, or restore a backup to a new volume.
 //!
 //! Invariants:
-//! - Until the end the contents are inconsistent, so only a reverting primary may open the volume.
-//!   A restore target is in this state from its creation.
+//! - Until the end the contents are inconsistent, so the volume opens only for the revert or for
+//!   maintenance. A restore target is in this state from its creation.
 //! - Meanwhile the snapshot is kept and no other is taken. Deleting the volume ends the revert.
 //! - Restarting the revert or deleting the volume detaches the reverting client, which may be dead.
 //! - The volume has no publications, because the reverting client runs on no node.

@@ -177,10 +177,15 @@ impl State {
             return Err(Refusal::precondition(self.unfinished(volume)));
         }
         if volume.holder.is_none() && !volume.is_at_rest() {
+            let advice = match self.maintains_every_volume() {
+                true => "; try again then",
+                false => {
+                    "; if the volume is published, attach and detach it instead. Then try again"
+                }
+            };
             return Err(Refusal::precondition(format!(
                 "volume {name} is detached and was not closed cleanly, so its replicas may \
-                 differ. A storage daemon will reconcile them shortly; if the volume is \
-                 published, attach and detach it instead. Then try again"
+                 differ. A storage daemon will reconcile them shortly{advice}"
             )));
         }
         if volume.layers.live.len() >= validate::SNAPSHOTS_MAX {

@@ -388,8 +388,10 @@ impl State {
             }
             Purpose::Care => self.require_replicas(open.volume)?,
         };
+        // Publications, multi-attach clients and a revert all outlast this attachment.
+        let is_unrestricted = purpose == Purpose::Care && self.maintains_every_volume();
         // For those who share the volume, and go on doing so (W12).
-        let fences = purpose == Purpose::Care && self.is_left_open(volume);
+        let fences = is_unrestricted || (purpose == Purpose::Care && self.is_left_open(volume));
         // Beside those who read it, and go on doing so (R10).
         let is_read = purpose == Purpose::Care && !volume.readers.is_empty();
         // For one that is away, and has it nevertheless (R11).
@@ -397,14 +399,16 @@ impl State {
         if !fences && !is_read && !stands_in {
             self.check_published(volume, open.node)?;
         }
-        if !is_read && !stands_in {
+        if !is_unrestricted && !is_read && !stands_in {
             self.check_may_write(volume, open.node)?;
         }
         if purpose != Purpose::Revert || !self.is_mirror_owner(volume.id, open.client) {
             if purpose != Purpose::Care {
                 self.check_not_standby(volume)?;
             }
-            self.check_reverting(volume, purpose == Purpose::Revert)?;
+            if !is_unrestricted {
+                self.check_reverting(volume, purpose == Purpose::Revert)?;
+            }
         }
         let in_the_way = |a: &&Attachment| a.client != open.client && a.mode != AttachMode::Care;
         if purpose == Purpose::Care && !self.is_to_be_cared_for(volume) {

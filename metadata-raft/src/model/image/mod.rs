@@ -314,9 +314,9 @@ impl State {
                 // Before the indexes count with its numbers.
                 check_volume(&volume).map_err(ImageError::Inconsistent)?;
                 if let Some(twice) = self.volumes.insert(volume.id, volume.clone()) {
-                    self.index(&twice, false);
+                    self.indexes.update(&twice, false);
                 }
-                self.index(&volume, true);
+                self.indexes.update(&volume, true);
             }
             Record::Garbage(disk, volume, epoch) => {
                 self.garbage.insert((disk, volume), epoch);

@@ -488,8 +488,11 @@ proptest! {
     }
 
     #[test]
-    fn random_commands_keep_the_invariants(second_level in any::<bool>(), steps in prop::collection::vec(step(), 1..120)) {
+    fn random_commands_keep_the_invariants(second_level in any::<bool>(), fifth_level in any::<bool>(), steps in prop::collection::vec(step(), 1..120)) {
         let mut m = Machine::with_volume(6, 3);
+        if second_level && fifth_level {
+            m.ok(maintenance::fifth_level());
+        }
         if second_level {
             m.ok(maintenance::second_level());
         }

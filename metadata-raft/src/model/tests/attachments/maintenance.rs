@@ -180,3 +180,84 @@ fn a_read_volume_is_published_past_a_daemon_that_cares_for_it() {
     assert!(!m.volume().is_readable());
     assert!(!m.state.is_to_be_cared_for(m.volume()), "somebody comes");
 }
+
+pub(in crate::model::tests) fn fifth_level() -> Operation {
+    Operation::RaiseLevel {
+        level: 5,
+        release: "0.5.0".into(),
+    }
+}
+
+/// Has daemon 9 on node 2 rebuild the replica on disk 3 and close the volume.
+fn rebuild_offline(m: &mut Machine) {
+    assert_eq!(m.state.neglected().collect::<Vec<_>>(), [VOLUME]);
+    let Operation::OpenVolume(open) = publications::open_on(9, NodeId(id16(2)), false) else {
+        panic!("not an open");
+    };
+    m.ok(Operation::OpenToCare(open));
+    m.ok(begin(m.volume().epoch.0, 3));
+    assert!(m.change(9, m.volume().epoch.0, 3, InSync));
+    m.ok(close(9, m.volume().epoch.0, true));
+    assert_eq!(m.states(), [InSync; 3]);
+}
+
+#[test]
+fn a_published_volume_without_a_client_is_rebuilt_from_the_fifth_level() {
+    for (node, mode) in [
+        ("node-1", AttachMode::Exclusive),
+        ("node-2", AttachMode::ReadOnly),
+        ("node-1", AttachMode::Shared),
+    ] {
+        let mut m = behind();
+        m.ok(publish(node, mode));
+        assert_eq!(m.state.neglected().count(), 0);
+        m.ok(fifth_level());
+        rebuild_offline(&mut m);
+        assert_eq!(m.volume().publications.get(node), Some(&mode));
+    }
+}
+
+#[test]
+fn a_maintenance_attachment_blocks_neither_a_publication_nor_its_client() {
+    let mut m = behind();
+    m.ok(fifth_level());
+    m.ok(care(9));
+    m.ok(publish("node-1", AttachMode::Exclusive));
+    assert_eq!(m.refused(open(2, false)), FailedPrecondition, "elsewhere");
+    m.ok(publications::open_on(1, NodeId(id16(1)), false));
+    assert_eq!(m.refused(care(9)), FailedPrecondition, "it has a writer");
+}
+
+#[test]
+fn a_published_volume_is_reconciled_for_a_snapshot() {
+    let mut m = held();
+    m.ok(fifth_level());
+    m.ok(publications::detach(1));
+    m.ok(publish("node-1", AttachMode::Exclusive));
+    assert!(m.state.check_may_reserve(m.volume()).is_err());
+    assert!(!previous_clean(m.ok(care(9))));
+    m.ok(close(9, m.volume().epoch.0, true));
+    assert_eq!(m.state.check_may_reserve(m.volume()), Ok(()));
+}
+
+#[test]
+fn multi_attach_clients_stay_listed_during_a_rebuild() {
+    let mut m = behind();
+    m.ok(fifth_level());
+    m.ok(sharing::share(1, 0, None));
+    m.ok(close(1, m.volume().epoch.0, true));
+    rebuild_offline(&mut m);
+    assert_eq!(m.state.sharing(VOLUME).unwrap().sharers.len(), 1);
+}
+
+#[test]
+fn an_interrupted_revert_stays_unfinished_during_a_rebuild() {
+    let mut m = behind();
+    m.ok(fifth_level());
+    m.ok(volumes::snapshots::reserve(1, "s"));
+    m.ok(volumes::snapshots::commit(&[(1, None)]));
+    m.ok(volumes::reverts::begin_revert(1));
+    rebuild_offline(&mut m);
+    assert_eq!(m.refused(open(1, false)), FailedPrecondition);
+    m.ok(volumes::reverts::open_to_revert(1));
+}
