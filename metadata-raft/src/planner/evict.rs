@@ -1,7 +1,8 @@
 //! Selection of unreachable primaries that block a rebuild (docs/internals/attachments.md, R11).
 //!
 //! Invariants:
-//! - A primary is evicted only if it can reattach and a rebuild then becomes possible.
+//! - A primary is evicted only if a rebuild then becomes possible. Below feature level 5, it must
+//!   also be able to reattach.
 //! - A round selects at most [`ROUND_MAX`] primaries.
 
 use std::collections::BTreeMap;
@@ -45,10 +46,14 @@ pub fn plan(
     let disks = state.disks().filter(|d| view.alive(d.id));
     let behind = disks.flat_map(|d| state.repairable_on(d.id));
     let behind = behind.filter_map(|id| state.volume(id));
+    let is_evictable = |mode| {
+        mode == AttachMode::Lasting
+            || (mode == AttachMode::Exclusive && state.maintains_every_volume())
+    };
     let mut found = BTreeMap::new();
     for volume in state.rebuilds().chain(behind) {
         let holder = volume.holder.as_ref();
-        let holder = holder.filter(|h| h.mode == AttachMode::Lasting && is_silent(h.client));
+        let holder = holder.filter(|h| is_evictable(h.mode) && is_silent(h.client));
         if let Some(holder) = holder
             && offline_rebuild::rebuildable(state, volume, view).is_some()
         {

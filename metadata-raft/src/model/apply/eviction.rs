@@ -1,8 +1,8 @@
 //! Eviction and reattachment of unreachable primaries (docs/internals/attachments.md, R11).
 //!
 //! Invariants:
-//! - Only a primary that supports reattaching is evicted. Its grant is kept until it reattaches or
-//!   loses access, or another client uses the volume.
+//! - The grant of a primary that supports reattaching is kept until it reattaches or loses access,
+//!   or another client uses the volume. Any other primary is detached, from feature level 5.
 //! - Meanwhile only maintenance attachments are allowed. To other callers the volume is still
 //!   attached.
 //! - An evictable open names the client's existing grant, or none. So a delayed open changes
@@ -64,6 +64,15 @@ impl State {
             return Err(not_current(volume, client, epoch));
         }
         let mut next = Volume::clone(volume);
+        if self.maintains_every_volume()
+            && next
+                .holder
+                .as_ref()
+                .is_some_and(|h| h.mode == AttachMode::Exclusive)
+        {
+            next.end_hold();
+            return Ok(Answer::Volume(self.install(next)?));
+        }
         let holder = next.holder.take();
         let holder = holder.filter(|h| h.mode == AttachMode::Lasting);
         let holder = holder.ok_or_else(|| {

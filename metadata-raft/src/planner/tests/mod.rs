@@ -101,6 +101,11 @@ fn run(state: &mut State, operation: Operation) {
     .unwrap();
 }
 
+fn raise_to_fifth_level(state: &mut State) {
+    let release = "0.5.0".to_owned();
+    run(state, Operation::RaiseLevel { level: 5, release });
+}
+
 /// `nodes` nodes in three zones with `disks` disks of 100 GiB each.
 fn cluster(nodes: u8, disks: u8, failure_domain: FailureDomain) -> (State, PoolSpec) {
     let mut state = State::new();

@@ -49,3 +49,26 @@ fn a_silent_holder_is_set_aside_where_that_lets_something_be_rebuilt() {
     assert_eq!(state.absent(VOLUME).unwrap().mode, AttachMode::Lasting);
     assert_eq!(found(&state, &view, false), 0, "it is set aside");
 }
+
+#[test]
+fn a_dead_client_that_cannot_reattach_is_detached_only_for_a_rebuild() {
+    let mut state = held(false);
+    raise_to_fifth_level(&mut state);
+    for node in [2, 3] {
+        stalls::change(&mut state, VOLUME, node, ReplicaState::InSync, 1);
+    }
+    let mut view = Fake::default();
+    assert!(plan(&state, &view, |_| false).is_empty());
+    view.dead.insert(disk_id(1, 1));
+    assert!(plan(&state, &view, |_| true).is_empty(), "nothing to gain");
+    view.dead.clear();
+    let silent = plan(&state, &view, |_| true);
+    run(&mut state, silent[0].operation());
+    let volume = state.volume(VOLUME).unwrap();
+    assert!(volume.holder.is_none() && !volume.clean && state.absent(VOLUME).is_none());
+    let caps = offline_rebuild::Caps::default();
+    assert_eq!(
+        care_for(&state, &view, caps, &Default::default()),
+        orders(2)
+    );
+}
