@@ -6,8 +6,9 @@
 //! out-of-sync replica needs it.
 //!
 //! Invariants:
-//! - The order is: lost disks, targets without space or without a disk, draining disks,
-//!   `anti_affinity`, `migrate`, `spread`. `locality` and `rebalance` wait while any of these waits.
+//! - The order is: lost disks and `last_replica`, targets without space or without a disk, draining
+//!   disks, `anti_affinity`, `migrate`, `spread`. `locality` and `rebalance` wait while any of these
+//!   waits.
 //! - Groups with the fewest live in-sync replicas come first, and clones after all other volumes.
 //!   Ids break ties.
 //! - A replica that clones depend on leaves a live disk after them. From an offline disk it moves
@@ -19,6 +20,7 @@
 //!   lower cap, so that they delay a repair only briefly.
 
 pub mod anti_affinity;
+pub(crate) mod last_replica;
 pub mod locality;
 pub mod migrate;
 pub mod rebalance;
@@ -58,7 +60,7 @@ impl Default for Caps {
 /// Why a replica moves.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reason {
-    /// Its disk is lost.
+    /// Its disk is lost, or is offline while its group has too few other replicas.
     Lost,
     /// It was never whole, and its disk became too full to make it so, or went away before it had anything.
     Stranded,
@@ -178,12 +180,12 @@ pub fn plan(
         kept: &kept,
         placer,
         budget: caps.lost.cluster.saturating_sub(rebuilding),
+        handled: BTreeSet::new(),
         plan: MovePlan::default(),
     };
-    round.empty(
-        leaving(state, view, all_lost, &unfit, |_, _| true),
-        Reason::Lost,
-    );
+    let mut urgent = leaving(state, view, all_lost, &unfit, |_, _| true);
+    urgent.append(&mut last_replica::find(state, view, &unfit, &urgent));
+    round.empty(urgent, Reason::Lost);
     round.empty(unbegun(state, view, &unfit), Reason::Stranded);
     round.empty(stranded(state, view, &unfit), Reason::Stranded);
     let begun = u32::try_from(round.plan.moves.len()).unwrap_or(u32::MAX);
@@ -276,6 +278,8 @@ struct Round<'a> {
     kept: &'a dyn Fn(VolumeId) -> bool,
     placer: Placer<'a>,
     budget: u32,
+    /// Replicas that a more urgent reason has already covered.
+    handled: BTreeSet<(VolumeId, DiskId)>,
     plan: MovePlan,
 }
 
@@ -312,6 +316,9 @@ impl Round<'_> {
             let Some(volume) = self.state.volume(one.volume) else {
                 continue;
             };
+            if !self.handled.insert((one.volume, one.disk)) {
+                continue;
+            }
             // Its clones on that disk leave first, or others of its replicas arrive.
             let blocked = (self.kept)(one.volume)
                 || volume.is_crowded(one.disk)
@@ -339,7 +346,9 @@ impl Round<'_> {
                     self.plan.waiting += 1;
                 }
                 // Nothing was made there yet, and the disk may be back in a moment.
-                Place::Nowhere(_) if reason == Reason::Stranded && self.is_away(one.disk) => {}
+                Place::Nowhere(_) if reason == Reason::Stranded && self.is_away(one.disk) => {
+                    self.handled.remove(&(one.volume, one.disk));
+                }
                 Place::Nowhere(refusal) => self.plan.unplaced.push(Unplaced {
                     volume: one.volume,
                     disk: one.disk,

@@ -7,6 +7,7 @@ mod relocating;
 mod scrub;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use ashlar_proto::ids::{
     ClientId, DiskId, Epoch, GroupIndex, Incarnation, NodeId, PoolId, ReplicaState, VolumeId,
@@ -25,6 +26,8 @@ use crate::model::{
 #[derive(Default)]
 struct Fake {
     dead: BTreeSet<DiskId>,
+    /// For how long the dead disks have been offline.
+    offline_for: Duration,
     taken_out: BTreeSet<DiskId>,
     used: BTreeMap<DiskId, u64>,
     replicas: BTreeMap<VolumeId, u64>,
@@ -43,6 +46,9 @@ impl DiskView for Fake {
     }
     fn alive(&self, disk: DiskId) -> bool {
         !self.dead.contains(&disk)
+    }
+    fn offline_for(&self, disk: DiskId) -> Duration {
+        self.offline_for * u32::from(!self.alive(disk))
     }
     fn is_gone(&self, disk: DiskId) -> bool {
         self.taken_out.contains(&disk)

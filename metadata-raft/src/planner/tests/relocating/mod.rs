@@ -3,6 +3,7 @@
 pub(super) mod anti_affinity;
 pub(super) mod clones;
 pub(super) mod drain_and_rebalance;
+mod last_replica;
 mod splits;
 pub(super) mod tiers;
 
