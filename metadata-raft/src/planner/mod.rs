@@ -5,6 +5,7 @@
 
 pub mod evict;
 pub mod node_gc;
+pub mod obstacle;
 pub mod offline_rebuild;
 pub mod placement;
 pub mod rebuild;

@@ -265,6 +265,18 @@ impl<'a> Placer<'a> {
         Ok(fits.cloned().collect())
     }
 
+    /// Whether a schedulable online disk could take the replica on `from` if it had space.
+    pub(in crate::planner) fn has_eligible_disk(&mut self, volume: &Volume, from: DiskId) -> bool {
+        volume.groups_to_move(from).chunks(1).any(|group| {
+            self.bounds(volume, group, from).is_ok_and(|bounds| {
+                let mut disks = self.offer(bounds.pool).disks.iter();
+                disks.any(|c| {
+                    !bounds.present.contains(&c.disk.id) && !bounds.taken.contains(&c.domain)
+                })
+            })
+        })
+    }
+
     fn bounds(
         &self,
         volume: &Volume,

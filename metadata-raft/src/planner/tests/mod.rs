@@ -1,6 +1,7 @@
 //! Placement and repair on small clusters.
 
 mod node_gc;
+mod obstacle;
 mod placing;
 mod rebuilding;
 mod relocating;
