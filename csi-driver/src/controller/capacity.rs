@@ -108,6 +108,7 @@ impl ControllerService {
                 &inventory.nodes,
                 &inventory.disks,
                 parameters.attributes.replicas,
+                parameters.attributes.min_replicas,
                 node,
             ),
         };
@@ -133,6 +134,7 @@ fn available(
     nodes: &[pb::Node],
     disks: &[pb::Disk],
     replicas: Option<u32>,
+    min_replicas: Option<u32>,
     near: Option<&str>,
 ) -> u64 {
     let default = pb::PoolSpec::default();
@@ -140,14 +142,18 @@ fn available(
     let replicas = replicas.unwrap_or(spec.replicas).max(1);
     // Replicas of a group go to different domains, so room counts per domain.
     let mut rooms: BTreeMap<String, u64> = BTreeMap::new();
+    let mut online_rooms: BTreeMap<String, u64> = BTreeMap::new();
     let mut near_room = 0_u64;
     let nodes: HashMap<_, _> = nodes.iter().map(|n| (&n.node_id, n)).collect();
     for disk in disks {
         let node = nodes.get(&disk.node_id).copied();
-        if !disk.takes_replicas || !selected(spec, node, disk) {
+        let is_schedulable = disk.service() == pb::Service::InUse;
+        if !(disk.takes_replicas || is_schedulable) || !selected(spec, node, disk) {
             continue;
         }
-        let room = room(spec, disk);
+        let is_online = disk.alive || disk.takes_replicas;
+        let is_full = is_online && !disk.takes_replicas;
+        let room = if is_full { 0 } else { room(spec, disk) };
         let domain = match spec.failure_domain() {
             pb::FailureDomain::Disk => format!("{:?}", disk.disk_id),
             pb::FailureDomain::Zone => node
@@ -156,14 +162,26 @@ fn available(
                 .unwrap_or_default(),
             pb::FailureDomain::Node | pb::FailureDomain::Unspecified => disk.node_name.clone(),
         };
-        let sum = rooms.entry(domain).or_default();
+        let sum = rooms.entry(domain.clone()).or_default();
+        *sum = sum.saturating_add(room);
+        if !is_online {
+            continue;
+        }
+        let sum = online_rooms.entry(domain).or_default();
         *sum = sum.saturating_add(room);
         if near == Some(disk.node_name.as_str()) {
             near_room = near_room.saturating_add(room);
         }
     }
     let rooms: Vec<u64> = rooms.into_values().collect();
-    let most = spread(&rooms, replicas);
+    let online: Vec<u64> = online_rooms.into_values().collect();
+    let most = if online.len() >= replicas as usize {
+        spread(&online, replicas)
+    } else {
+        // The leader then places the replicas beyond `min_replicas` on offline disks.
+        let min_replicas = min_replicas.unwrap_or(if replicas >= 3 { 2 } else { 1 });
+        spread(&rooms, replicas).min(spread(&online, min_replicas))
+    };
     match near {
         Some(_) => most.min(near_room),
         None => most,
@@ -270,26 +288,55 @@ mod tests {
     #[test]
     fn dead_full_and_foreign_disks_do_not_count() {
         let mut disks = [disk("a", 100, 0), disk("b", 100, 0), disk("c", 100, 40)];
-        assert_eq!(available(&pool(3, 100), &[], &disks, None, None), 60);
-        assert_eq!(available(&pool(3, 200), &[], &disks, None, None), 160);
+        assert_eq!(available(&pool(3, 100), &[], &disks, None, None, None), 60);
+        assert_eq!(available(&pool(3, 200), &[], &disks, None, None, None), 160);
         disks[0].takes_replicas = false;
-        assert_eq!(available(&pool(3, 100), &[], &disks, None, None), 0);
-        assert_eq!(available(&pool(3, 100), &[], &disks, Some(2), None), 60);
+        assert_eq!(available(&pool(3, 100), &[], &disks, None, None, None), 0);
+        assert_eq!(
+            available(&pool(3, 100), &[], &disks, Some(2), None, None),
+            60
+        );
         disks[1].takes_replicas = false;
-        assert_eq!(available(&pool(1, 100), &[], &disks, None, None), 60);
+        assert_eq!(available(&pool(1, 100), &[], &disks, None, None, None), 60);
         let mut fast = pool(1, 100);
         if let Some(spec) = &mut fast.spec {
             spec.selector.insert("media".into(), "ssd".into());
         }
-        assert_eq!(available(&fast, &[], &disks, None, None), 0);
+        assert_eq!(available(&fast, &[], &disks, None, None, None), 0);
         disks[2].labels.insert("media".into(), "ssd".into());
-        assert_eq!(available(&fast, &[], &disks, None, None), 60);
+        assert_eq!(available(&fast, &[], &disks, None, None, None), 60);
+    }
+
+    #[test]
+    fn a_pool_has_capacity_while_the_replicas_that_writes_need_can_be_placed_online() {
+        let offline = |node| pb::Disk {
+            takes_replicas: false,
+            service: pb::Service::InUse.into(),
+            ..disk(node, 100, 30)
+        };
+        let mut disks = [offline("a"), disk("b", 100, 0), disk("c", 100, 0)];
+        let with =
+            |disks: &[pb::Disk], min, near| available(&pool(3, 100), &[], disks, None, min, near);
+        assert_eq!(with(&disks, None, None), 70);
+        assert_eq!(with(&disks, None, Some("b")), 70);
+        assert_eq!(with(&disks, None, Some("a")), 0);
+        assert_eq!(with(&disks, Some(3), None), 0);
+        disks[0].alive = true;
+        assert_eq!(with(&disks, None, None), 0, "it is full");
+        disks[..2].clone_from_slice(&[offline("a"), offline("b")]);
+        assert_eq!(with(&disks, None, None), 0);
     }
 
     #[test]
     fn a_local_volume_is_bounded_by_its_node() {
         let disks = [disk("a", 100, 90), disk("b", 100, 0)];
-        assert_eq!(available(&pool(1, 100), &[], &disks, None, Some("a")), 10);
-        assert_eq!(available(&pool(1, 100), &[], &disks, None, Some("x")), 0);
+        assert_eq!(
+            available(&pool(1, 100), &[], &disks, None, None, Some("a")),
+            10
+        );
+        assert_eq!(
+            available(&pool(1, 100), &[], &disks, None, None, Some("x")),
+            0
+        );
     }
 }

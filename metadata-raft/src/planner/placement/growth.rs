@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use ashlar_proto::ids::{CHUNK_SIZE, DiskId};
 
-use super::{ONE_GROUP_MAX, candidates};
+use super::{ONE_GROUP_MAX, candidates, schedulable};
 use crate::model::{
     Operation, PoolSpec, Refusal, SPLIT_LEVEL, State, Volume, share_bytes, validate,
 };
@@ -122,7 +122,8 @@ fn check_spread(
         }
     }
     let mut places = BTreeMap::<_, u64>::new();
-    for candidate in candidates(state, view, spec) {
+    // Offline disks count: their groups spread when they return or are replaced.
+    for candidate in schedulable(state, view, spec) {
         let others = candidate.provisioned - before(candidate.disk.id);
         *places.entry(candidate.domain).or_default() +=
             candidate.limit.saturating_sub(others) / share;

@@ -2,8 +2,10 @@
 //!
 //! Invariants:
 //! - Replicas of a group never share a failure domain.
-//! - Disks are ineligible if dead, cordoned, draining, outside the pool, nearly full
-//!   ([`FULL_PERCENT`]) or at their provisioning limit.
+//! - Disks are ineligible if cordoned, draining, outside the pool, nearly full ([`FULL_PERCENT`])
+//!   or at their provisioning limit.
+//! - An offline disk gets a replica only if no online one can, and only beyond the replicas that
+//!   writes need. The volume is then degraded like those that existed before the outage.
 //! - The least filled disk wins ([`Candidate::fill`]). Each choice counts at once, which spreads a
 //!   volume's groups.
 //! - A volume uses no more disks than its client can connect to.
@@ -68,6 +70,7 @@ pub(super) struct Candidate<'a> {
     pub(super) limit: u64,
     /// Volumes of which it can still get replicas, at the least.
     places: u32,
+    is_online: bool,
 }
 
 /// What is placed on a disk, or about to be.
@@ -94,6 +97,7 @@ impl<'a> Candidate<'a> {
             provisioned: state.disk_use(disk.id).provisioned_bytes,
             limit: spec.provision_limit(disk.capacity_bytes),
             places: places(state, view, disk.id),
+            is_online: view.alive(disk.id),
         })
     }
 
@@ -170,6 +174,20 @@ pub(super) fn candidates<'a>(
         .collect()
 }
 
+/// The schedulable disks of a pool, including offline ones.
+fn schedulable<'a>(state: &'a State, view: &dyn DiskView, spec: &PoolSpec) -> Vec<Candidate<'a>> {
+    let disks = state
+        .disks()
+        .filter(|d| state.disk_service(d.id) == Service::InUse);
+    disks
+        .filter_map(|disk| Candidate::new(state, view, spec, disk))
+        .collect()
+}
+
+fn count_domains<'a>(candidates: impl Iterator<Item = &'a Candidate<'a>>) -> usize {
+    candidates.map(|c| &c.domain).collect::<BTreeSet<_>>().len()
+}
+
 /// Once a volume is on as many disks as it may be on, no others are considered.
 fn bound_disks(candidates: &mut Vec<Candidate<'_>>, used: &BTreeSet<DiskId>) {
     if used.len() >= validate::DISKS_MAX {
@@ -219,26 +237,43 @@ pub fn group_count(size_bytes: u64, replicas: u8, mut capacities: Vec<u64>) -> u
         .clamp(1, validate::GROUPS_MAX)
 }
 
-/// Chooses the disks of every group.
+/// Chooses online disks for every group.
 pub fn place(
     state: &State,
     view: &dyn DiskView,
     wish: &Wish<'_>,
 ) -> Result<Vec<Vec<DiskId>>, Refusal> {
-    let mut candidates = candidates(state, view, wish.pool);
-    let domains = candidates
-        .iter()
-        .map(|c| &c.domain)
-        .collect::<BTreeSet<_>>()
-        .len();
-    if domains < usize::from(wish.replicas) {
+    place_degraded(state, view, wish, wish.replicas)
+}
+
+/// Chooses the disks of every group, of which at least `min_online` are online.
+pub(crate) fn place_degraded(
+    state: &State,
+    view: &dyn DiskView,
+    wish: &Wish<'_>,
+    min_online: u8,
+) -> Result<Vec<Vec<DiskId>>, Refusal> {
+    let mut candidates = schedulable(state, view, wish.pool);
+    let (replicas, domain) = (wish.replicas, domain_name(wish.pool));
+    let domains = count_domains(candidates.iter());
+    if domains < usize::from(replicas) {
         return Err(Refusal::exhausted(format!(
-            "{} replicas need as many {}s with online, schedulable disks, but the pool has \
+            "{replicas} replicas need as many {domain}s with schedulable disks, but the pool has \
              {domains}; add or uncordon disks, request fewer replicas, or create a pool with \
-             another failure domain",
-            wish.replicas,
-            domain_name(wish.pool)
+             another failure domain"
         )));
+    }
+    let online = count_domains(candidates.iter().filter(|c| c.is_online));
+    if online < usize::from(min_online) {
+        return Err(Refusal::exhausted(format!(
+            "{replicas} replicas need at least {min_online} {domain}s with online, schedulable \
+             disks, but the pool has {online}; bring the offline disks back (`ashlar disk list`), \
+             or add disks"
+        )));
+    }
+    // With enough online domains, a lack of space is reported and not hidden by an offline disk.
+    if online >= usize::from(replicas) {
+        candidates.retain(|c| c.is_online);
     }
     let count = match wish.groups {
         0 => {
@@ -261,7 +296,9 @@ pub fn place(
         let mut taken = BTreeSet::new();
         for index in 0..wish.replicas {
             let preferred = if index == 0 { wish.preferred } else { None };
-            let Some(chosen) = choose(&candidates, &taken, share, preferred) else {
+            let chosen = choose(&candidates, &taken, share, preferred);
+            let Some(chosen) = chosen.filter(|at| index >= min_online || candidates[*at].is_online)
+            else {
                 return Err(no_room(wish, share));
             };
             if index == 0 && !on_required_node(&candidates[chosen], wish) {
@@ -319,7 +356,7 @@ fn choose(
         .filter(|(_, c)| !taken.contains(&*c.domain) && c.has_room(share))
         .min_by_key(|(_, c)| {
             let far = Some(c.disk.node) != preferred;
-            (c.is_taken(), far, c.fill(share), c.disk.id)
+            (!c.is_online, c.is_taken(), far, c.fill(share), c.disk.id)
         })
         .map(|(index, _)| index)
 }

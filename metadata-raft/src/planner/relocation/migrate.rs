@@ -15,7 +15,7 @@ use super::{Move, MovePlan, Reason, Unplaced, good_copies};
 use crate::model::{Disk, Operation, Pool, Refusal, State, Volume};
 use crate::planner::DiskView;
 use crate::planner::placement::replacement::{Place, Placer};
-use crate::planner::placement::{Wish, domain_name, place};
+use crate::planner::placement::{Wish, domain_name, place_degraded};
 
 /// Adds to a round what volumes on their way to other pools need.
 pub(in crate::planner) fn plan<'a>(
@@ -159,6 +159,19 @@ pub fn check_room(
     size_bytes: u64,
     pool: &Pool,
 ) -> Result<(), Refusal> {
+    check_room_degraded(state, view, volume, size_bytes, pool, volume.replicas)
+}
+
+/// [`check_room`] with only `min_online` replicas on online disks. A new clone needs no more: it is
+/// usable while the rest of its migration waits.
+pub(crate) fn check_room_degraded(
+    state: &State,
+    view: &dyn DiskView,
+    volume: &Volume,
+    size_bytes: u64,
+    pool: &Pool,
+    min_online: u8,
+) -> Result<(), Refusal> {
     if state.strays(volume, pool).is_empty() {
         return Ok(());
     }
@@ -170,5 +183,5 @@ pub fn check_room(
         preferred: None,
         require_preferred: false,
     };
-    place(state, view, &wish).map(drop)
+    place_degraded(state, view, &wish, min_online).map(drop)
 }

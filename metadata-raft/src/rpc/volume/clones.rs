@@ -255,7 +255,7 @@ fn check_pool(
         ))
         .into());
     }
-    migrate::check_room(state, view, origin, size_bytes, pool)?;
+    migrate::check_room_degraded(state, view, origin, size_bytes, pool, origin.min_replicas)?;
     Ok(())
 }
 

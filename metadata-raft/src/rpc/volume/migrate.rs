@@ -39,7 +39,20 @@ async fn start_migration(
     let to = cx.with_view(|state, view| {
         let pool = state.pool_by_name(pool).ok_or_else(|| no_such_pool(pool))?;
         if pool.id != volume.pool {
-            migrate::check_room(state, view, &volume, volume.size_bytes, pool)?;
+            let is_new_clone = volume.source.is_some() && !volume.opened_once;
+            let min_online = if is_new_clone {
+                volume.min_replicas
+            } else {
+                volume.replicas
+            };
+            migrate::check_room_degraded(
+                state,
+                view,
+                &volume,
+                volume.size_bytes,
+                pool,
+                min_online,
+            )?;
         } else {
             // Migrating back needs no free space, only enough failure domains.
             migrate::check_domains(state, &volume, pool, volume.replicas)?;

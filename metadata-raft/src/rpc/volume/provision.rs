@@ -125,7 +125,7 @@ fn plan_volume(
             preferred,
             require_preferred: request.require_preferred_node,
         };
-        create.groups = placement::place(state, view, &wish)?;
+        create.groups = placement::place_degraded(state, view, &wish, create.min_replicas)?;
         Ok(Plan::Commit(create))
     })
 }

@@ -2,6 +2,7 @@
 
 pub(super) mod free_space;
 pub(super) mod groups;
+mod offline;
 pub(super) mod replacement;
 pub(super) mod replica_count;
 pub(super) mod spread;
