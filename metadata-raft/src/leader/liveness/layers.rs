@@ -7,16 +7,26 @@
 //! - A flatten order repeats until the replica no longer inherits (C7). An automatic flatten may
 //!   lack space indefinitely, so its order stops once the disk has started.
 //! - Only reports to this leader count.
+//! - A deletion does not wait for a disk that stays offline. That disk needs no record of the
+//!   snapshot: it gets the current list when it returns.
+
+#[cfg(test)]
+mod offline_tests;
 
 use std::collections::hash_map::DefaultHasher;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash as _, Hasher as _};
+use std::time::Duration;
 
 use ashlar_proto::ids::{DiskId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
 
-use super::Liveness;
+use super::{Liveness, View};
 use crate::model::{Snapshot, SnapshotState, State, Volume};
+use crate::planner::DiskView as _;
+
+/// A deleted snapshot waits this long for an offline disk.
+const AWAIT_OFFLINE_DISK: Duration = Duration::from_secs(30);
 
 /// Replicas that one answer tells to cut their links.
 const FLATTEN_MAX: usize = 256;
@@ -152,7 +162,20 @@ pub fn left(state: &State, liveness: &Liveness, snapshot: &Snapshot) -> Left {
     };
     // A volume that was never opened has no data.
     let volume = state.volume(snapshot.volume).filter(|v| v.opened_once);
-    for disk in volume.map(|v| v.disks()).into_iter().flatten() {
+    let view = liveness.looked.map(|now| View {
+        state,
+        liveness,
+        now,
+    });
+    let is_awaited = |disk: &DiskId| {
+        view.as_ref()
+            .is_none_or(|view| view.offline_for(*disk) < AWAIT_OFFLINE_DISK)
+    };
+    for disk in volume
+        .into_iter()
+        .flat_map(|v| v.disks())
+        .filter(is_awaited)
+    {
         let layers = liveness.layers(disk);
         let reported = layers.and_then(|l| l.replicas.get(&snapshot.volume));
         let done = reported.is_some_and(|r| r.revision >= revision && r.chunks_left == 0);

@@ -198,8 +198,8 @@ impl State {
         let kept = self.snapshots.of_volume(volume.id, SnapshotId::NIL).count();
         if kept >= validate::SNAPSHOTS_KEPT_MAX {
             return Err(Refusal::exhausted(format!(
-                "volume {name} has {kept} snapshots, most of them being deleted; deletion \
-                 continues when all of its disks are online (`ashlar volume show {name}`)"
+                "volume {name} has {kept} snapshots, most of them being deleted; wait \
+                 for its disks to free them (`ashlar snapshot list {name}`)"
             )));
         }
         if volume.snapshot.0 == u32::MAX {
