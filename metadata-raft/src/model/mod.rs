@@ -53,6 +53,7 @@ pub use self::cluster::{
     Disk, Domain, FailureDomain, FlattenPolicy, Labels, Node, Part, Pool, PoolSpec, Service,
     ZONE_LABEL,
 };
+pub(crate) use self::command::REPLACE_NODE_LEVEL;
 pub use self::command::{
     Answer, Attacher, ChangeReplicas, CloneVolume, Command, CommitSnapshot, CreateVolume, EndScrub,
     LabelVolume, LeaveSharing, LimitsChange, ModifyVolume, MoveGroups, NewSnapshot, OpenVolume,

@@ -108,6 +108,17 @@ impl Topology {
         self.node_disks.insert(key);
     }
 
+    /// Assigns all disks of a node to another one, and returns them.
+    pub(super) fn move_disks(&mut self, from: NodeId, to: NodeId) -> Vec<DiskId> {
+        let ids: Vec<_> = self.disks_of(from).collect();
+        for id in &ids {
+            if let Some(disk) = self.disks.get(id).cloned() {
+                self.insert_disk(Disk { node: to, ..disk });
+            }
+        }
+        ids
+    }
+
     pub(super) fn remove_disk(&mut self, id: DiskId) {
         if let Some(disk) = self.disks.remove(&id) {
             self.node_disks.remove(&(disk.node, id));

@@ -11,6 +11,9 @@
 //!   other must first wait [`TAKEOVER_AFTER`] for that one's heartbeats.
 //! - A conflict is confirmed by heartbeats of the owner during one unbroken series of claims, never
 //!   by time alone, because the refused daemon then stops until an operator acts.
+//! - A daemon with a new id takes a node's name only after that node has gone silent. The wait is
+//!   much longer if the two ran at the same time, so that a reboot does not hand a node's name to a
+//!   misconfigured machine.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -34,6 +37,12 @@ const CONFIRMING_HEARTBEATS: u64 = 8;
 /// stopped the owner meanwhile.
 const CHALLENGE_EXPIRES: Duration = DEAD_AFTER;
 
+/// Silence of a node after which a reinstalled machine takes its name.
+const REINSTALLED_AFTER: Duration = Duration::from_secs(10);
+
+/// The same for a machine that asked for the name while the node was running.
+const NAMESAKE_AFTER: Duration = Duration::from_secs(600);
+
 /// Refused instances remembered per node.
 const CHALLENGERS_MAX: usize = 64;
 
@@ -48,6 +57,8 @@ struct Ownership {
     heartbeats: u64,
     /// By instance key.
     challengers: BTreeMap<Vec<u8>, Challenge>,
+    /// Other node ids that asked for this node's name, with `heartbeats` at their first request.
+    namesakes: BTreeMap<NodeId, u64>,
 }
 
 /// A series of refused claims of one instance.
@@ -111,6 +122,26 @@ impl Owners {
             true => IdentityConflict::Confirmed,
             false => IdentityConflict::Pending,
         })
+    }
+
+    /// How much longer `claimant` must wait for the name of `node`, which has been silent for
+    /// `silence`.
+    pub(crate) fn claim_name(
+        &mut self,
+        node: NodeId,
+        claimant: NodeId,
+        silence: Duration,
+    ) -> Duration {
+        let entry = self.0.entry(node).or_default();
+        if entry.namesakes.len() >= CHALLENGERS_MAX && !entry.namesakes.contains_key(&claimant) {
+            entry.namesakes.pop_first();
+        }
+        let before = *entry.namesakes.entry(claimant).or_insert(entry.heartbeats);
+        let wait = match entry.heartbeats - before >= CONFIRMING_HEARTBEATS {
+            true => NAMESAKE_AFTER,
+            false => REINSTALLED_AFTER,
+        };
+        wait.saturating_sub(silence)
     }
 
     /// Counts an admitted heartbeat. One without an instance is from an older release.
@@ -201,6 +232,19 @@ mod tests {
         assert_eq!(owners.claim(*NOW, &node, &other, HEARD), Err(Confirmed));
         let later = *NOW + CHALLENGE_EXPIRES;
         assert_eq!(owners.claim(later, &node, &other, HEARD), Err(Pending));
+    }
+
+    #[test]
+    fn a_name_passes_to_a_reinstalled_machine_but_not_to_a_namesake_during_a_reboot() {
+        let (mut owners, node) = owned();
+        let (namesake, reinstalled) = (NodeId([2; 16]), NodeId([3; 16]));
+        for _ in 0..CONFIRMING_HEARTBEATS {
+            assert!(!owners.claim_name(node.id, namesake, HEARD).is_zero());
+            owners.count_heartbeat(node.id, true);
+        }
+        let mut gets = |claimant, silence| owners.claim_name(node.id, claimant, silence).is_zero();
+        assert!(!gets(reinstalled, DEAD_AFTER) && gets(reinstalled, REINSTALLED_AFTER));
+        assert!(!gets(namesake, NAMESAKE_AFTER / 2) && gets(namesake, NAMESAKE_AFTER));
     }
 
     #[test]

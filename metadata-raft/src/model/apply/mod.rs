@@ -75,6 +75,7 @@ impl Operation {
         match self {
             Self::InitializeCluster(_) => 0,
             Self::RegisterNode(_) => 1,
+            Self::ReplaceNode { .. } => 175,
             Self::RegisterDisk(_) => 2,
             Self::RemoveDisk(_) => 3,
             Self::CreatePool(_) => 4,
@@ -163,6 +164,7 @@ impl Operation {
             self,
             Self::InitializeCluster(_)
                 | Self::RegisterNode(_)
+                | Self::ReplaceNode { .. }
                 | Self::RegisterDisk(_)
                 | Self::AdmitDisk { .. }
                 | Self::RaiseFloor { .. }
@@ -207,7 +209,8 @@ impl Operation {
 fn execute(state: &mut State, operation: &Operation) -> Response {
     match operation {
         Operation::InitializeCluster(id) => Ok(state.initialize(*id)),
-        Operation::RegisterNode(node) => state.register_node(node),
+        Operation::RegisterNode(node) => state.register_node(node, None),
+        Operation::ReplaceNode { old, node } => state.register_node(node, Some(*old)),
         Operation::RegisterDisk(disk) => state.register_disk(disk),
         Operation::RemoveDisk(disk) => state.remove_disk(*disk),
         Operation::CreatePool(pool) => state.create_pool(pool),
@@ -378,7 +381,9 @@ impl State {
         Answer::Done
     }
 
-    fn register_node(&mut self, node: &Node) -> Response {
+    /// A new node inherits the disk records of the node that it `replaces`. Their replicas stay in
+    /// their groups, so the disks can still return.
+    fn register_node(&mut self, node: &Node, replaces: Option<NodeId>) -> Response {
         if node.id.is_nil() {
             return Err(Refusal::invalid("node_id: must not be zero"));
         }
@@ -401,7 +406,8 @@ impl State {
             .cloned()
         {
             let count = self.disks_of(other.id).count();
-            if count > 0 {
+            let inherits = replaces == Some(other.id) && self.node(node.id).is_none();
+            if count > 0 && !inherits {
                 return Err(Refusal::exists(format!(
                     "name: {} is the name of node {}, which still has {count} disks; start the \
                      daemon with that node's data directory, or under another name, or remove \
@@ -410,6 +416,9 @@ impl State {
                 )));
             }
             self.move_users(&other, node.id)?;
+            for disk in self.topology.move_disks(other.id, node.id) {
+                self.note(Change::Disk(disk));
+            }
             self.topology.remove_node(other.id);
         }
         self.topology.insert_node(node.clone());

@@ -40,6 +40,9 @@ use super::tickets::{Seed, TicketPolicy};
 use super::trash;
 use super::volume::{AttachMode, Format, Parent, Volume};
 
+/// First feature level with [`Operation::ReplaceNode`].
+pub(crate) const REPLACE_NODE_LEVEL: u32 = 5;
+
 /// Identifies a request: a retry with the same id gets the same answer.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct RequestKey(pub [u8; 16]);
@@ -434,6 +437,14 @@ pub enum Operation {
     ChangeMirror(MirrorId, MirrorChange),
     /// Reserves the snapshots of a mirror's next point, with an id for it if it is new (M2, M5).
     ReservePoint(MirrorId, PointId, ReserveSnapshots),
+    /// [`Self::RegisterNode`] of a reinstalled machine, which takes the name and the disk records
+    /// of its predecessor.
+    ReplaceNode {
+        /// The node that has the name.
+        old: NodeId,
+        /// The new node.
+        node: Node,
+    },
 }
 
 impl Operation {
@@ -536,6 +547,7 @@ impl Operation {
             | Self::PurgeVolume(_)
             | Self::ExpireTrash { .. } => trash::LEVEL,
             Self::ChangeMirror(..) | Self::ReservePoint(..) => mirror::LEVEL,
+            Self::ReplaceNode { .. } => REPLACE_NODE_LEVEL,
         }
     }
 }

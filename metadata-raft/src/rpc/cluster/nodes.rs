@@ -15,7 +15,9 @@ use crate::consensus::fault::{Fault, unexpected};
 use crate::context::Context;
 use crate::leader::liveness::View;
 use crate::leader::liveness::node_identity::Admitted;
-use crate::model::{Answer, Command, Node, Operation, Part, RequestKey, attacher_id, validate};
+use crate::model::{
+    Answer, Command, Node, Operation, Part, REPLACE_NODE_LEVEL, RequestKey, attacher_id, validate,
+};
 use crate::rpc::convert::{self, attacher};
 use crate::workflows::node_removal::forget_node;
 
@@ -47,6 +49,11 @@ pub(crate) async fn register_node(
     let same = cx.consensus.state().node(node.id) == Some(&node);
     let node = if same {
         node
+    } else if let Some(old) = predecessor(cx, &node)? {
+        let node = propose_node(cx, request, Operation::ReplaceNode { old, node }).await?;
+        tracing::warn!(name = node.name, %old, new = %node.id, "a reinstalled node took over its name; replicas on disks that it no longer has will be rebuilt");
+        cx.leader.liveness().forget_node(old);
+        node
     } else {
         propose_node(cx, request, Operation::RegisterNode(node)).await?
     };
@@ -54,6 +61,32 @@ pub(crate) async fn register_node(
         .liveness()
         .hear(Instant::now(), node.id, std::iter::empty());
     Ok(cx.with_view(|_, view| node_message(&node, view)))
+}
+
+/// The node with disks whose name a new node takes over. Fails while that node may be running.
+fn predecessor(cx: &Context, new: &Node) -> Result<Option<NodeId>, Fault> {
+    let state = cx.consensus.state();
+    let may_replace = state.level().0 >= REPLACE_NODE_LEVEL && state.node(new.id).is_none();
+    let old = state.node_by_name(&new.name);
+    let Some(old) = old.filter(|old| may_replace && state.has_disks(old.id)) else {
+        return Ok(None);
+    };
+    let mut liveness = cx.leader.liveness();
+    let silence = liveness.age(Instant::now(), old.id).unwrap_or_default();
+    let wait = liveness.owners.claim_name(old.id, new.id, silence);
+    if wait.is_zero() {
+        return Ok(Some(old.id));
+    }
+    Err(Status::already_exists(format!(
+        "name: {} is the name of node {} at {}, which may still be running. This daemon takes \
+         over the name if that node stays offline for {} s more; if both machines are to run, \
+         start this one under another name",
+        new.name,
+        old.id,
+        old.admin_address,
+        wait.as_secs().max(1)
+    ))
+    .into())
 }
 
 /// Rejects a peer that does not support the cluster's feature level.

@@ -7,6 +7,7 @@ pub(super) mod force_promote;
 pub(super) mod kept_for_clones;
 pub(super) mod migration;
 pub(super) mod moves;
+mod reinstalled;
 pub(super) mod scrubs;
 
 use super::*;
