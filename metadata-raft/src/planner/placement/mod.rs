@@ -130,6 +130,21 @@ impl<'a> Candidate<'a> {
         changed.fill(0)
     }
 
+    /// Whether the disk would be near the end of its space or its provisioning limit, with so many
+    /// more bytes provisioned and used.
+    pub(super) fn is_under_pressure(&self, provisioned: u64, used: u64) -> bool {
+        let percent = NEARLY_FULL / 10_000;
+        !is_below(
+            self.used.saturating_add(used),
+            self.disk.capacity_bytes,
+            percent,
+        ) || !is_below(
+            self.provisioned.saturating_add(provisioned),
+            self.limit,
+            percent,
+        )
+    }
+
     /// It gets more.
     pub(super) fn place(&mut self, more: Placed) {
         self.provisioned = self.provisioned.saturating_add(more.provisioned);

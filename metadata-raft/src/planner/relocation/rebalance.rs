@@ -3,13 +3,17 @@
 //! Invariants:
 //! - Hysteresis: it starts when the fullest and emptiest disks differ by [`BEGIN_AT`], and ends
 //!   below [`END_AT`] or when no move helps.
-//! - A move leaves both disks emptier than the source was, and closer together, each by at least
-//!   [`GAIN`]. The sorted fills strictly decrease, so it cannot oscillate (a property test).
+//! - A move leaves both disks emptier than the source was, and closer together, normally each by
+//!   at least [`GAIN`]. The sorted fills strictly decrease, so it cannot oscillate.
 //! - A disk has one outgoing and one incoming move at most, and none while it has orphaned
 //!   replicas, so that its reported usage is accurate.
 //! - Usage excludes reservations of in-flight writes. A moved volume rests for a while.
-//! - Failure domains apply. A volume stays if it is degraded, moving, being reverted, shares blocks
-//!   with a clone on the disk, has local placement or is migrating.
+//! - Failure domains apply. A volume stays if it is degraded, moving, being reverted, has a clone
+//!   that inherits on the disk, has local placement or is migrating.
+//! - A clone's new replica shares nothing with its parent. So a clone moves only if at least half
+//!   of its data is its own, or to relieve a disk.
+//! - A disk under pressure ([`Candidate::is_under_pressure`]) is relieved by any move that does not
+//!   put the target under pressure, however small the gain and even if the volume rests.
 //! - A replica that is stale because its disk is full does move, to a disk with space for all that
 //!   it lacks.
 
@@ -90,8 +94,10 @@ pub fn plan<'a>(
             if busy.contains(&id) || state.garbage_on(id).next().is_some() {
                 continue;
             }
-            let rests = |id: VolumeId| balancing.resting.contains(&id) || kept(id);
-            if let Some(to) = best(state, view, placer, (pool.id, source), busy, rests) {
+            let resting = &balancing.resting;
+            // Two moves of one volume could choose the same failure domain.
+            let kept = |id| kept(id) || moves.iter().any(|m: &Move| m.volume == id);
+            if let Some(to) = best(state, view, placer, (pool.id, source), busy, resting, kept) {
                 busy.extend([to.from, to.to]);
                 moves.push(to);
             }
@@ -107,19 +113,26 @@ fn best(
     placer: &mut Placer<'_>,
     (pool, source): (PoolId, &Candidate<'_>),
     busy: &BTreeSet<DiskId>,
-    rests: impl Fn(VolumeId) -> bool,
+    resting: &BTreeSet<VolumeId>,
+    kept: impl Fn(VolumeId) -> bool,
 ) -> Option<Move> {
     let from = source.disk.id;
     let before = source.fill(0);
+    let is_under_pressure = source.is_under_pressure(0, 0);
     let mut best = None;
     for id in state.volumes_on(from).take(REPLICAS_MAX) {
-        let volume = state.volume(id).filter(|v| v.pool == pool && !rests(id));
+        let volume = state.volume(id).filter(|v| v.pool == pool && !kept(id));
         let Some(volume) = volume.filter(|v| may_move(state, view, v, from)) else {
             continue;
         };
         let share = volume.share_bytes() * volume.groups_on(from);
         let used = view.replica_bytes(from, id);
         let whole = placer.whole_bytes(volume, from);
+        let is_mostly_shared = volume.inherits_on(from) && used < whole.saturating_sub(used);
+        let stays = resting.contains(&id) || is_mostly_shared;
+        if stays && !is_under_pressure {
+            continue;
+        }
         let left = source.with(
             |bytes| bytes.saturating_sub(share),
             |u| u.saturating_sub(used),
@@ -136,9 +149,14 @@ fn best(
             continue;
         };
         let got = target.with(|b| b.saturating_add(share), |u| u.saturating_add(whole));
-        let helps = got + GAIN <= before
-            && left + GAIN <= before
-            && left.abs_diff(got) + GAIN <= before.saturating_sub(target.fill(0));
+        let gain = match is_under_pressure && !target.is_under_pressure(share, whole) {
+            true => 1,
+            false if stays => continue,
+            false => GAIN,
+        };
+        let helps = got + gain <= before
+            && left + gain <= before
+            && left.abs_diff(got) + gain <= before.saturating_sub(target.fill(0));
         let key = (left.max(got), id);
         if helps && best.as_ref().is_none_or(|(k, _)| key < *k) {
             let to = target.disk.id;
@@ -171,7 +189,7 @@ fn may_move(state: &State, view: &dyn DiskView, volume: &Volume, from: DiskId) -
         .all_replicas()
         .all(|(_, r)| (is_good(r) || waits_for_room(r)) && r.leaving_for.is_none())
         && !volume.groups.iter().any(would_stay);
-    let alone = volume.parent.is_none() && state.clones_of(volume.id, None).next().is_none();
+    let alone = state.check_may_leave(volume, from).is_ok();
     let free = state.migration(volume.id).is_none() && !volume.wants_local();
     whole && alone && free && volume.reverting.is_none() && !volume.is_snapshot_pending()
 }

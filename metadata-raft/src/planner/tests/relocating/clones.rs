@@ -241,3 +241,45 @@ fn a_clone_goes_to_no_disk_that_has_still_to_drop_it() {
     run(&mut state, dropped);
     assert_eq!(next(&state), [(lost, fourth)]);
 }
+
+/// What rebalancing moves first. Nodes 1 to 3 of six have an image and four clones, which use so
+/// many bytes each there, of `disk_bytes` in all.
+fn rebalanced(image_bytes: u64, clone_bytes: u64, disk_bytes: u64) -> Vec<relocation::Move> {
+    let (mut state, snapshot) = used(6, (image_bytes + clone_bytes).max(1 << 20));
+    let mut view = Fake::default();
+    view.replicas.insert(VOLUME, image_bytes);
+    for n in 1..=4 {
+        open_only::clone_of(&mut state, VolumeId([n; 16]), snapshot);
+        view.replicas.insert(VolumeId([n; 16]), clone_bytes);
+    }
+    view.used
+        .extend([1, 2, 3].map(|n| (disk_id(n, 1), disk_bytes)));
+    let balancing = &mut relocation::rebalance::Balancing::default();
+    let caps = relocation::Caps::default();
+    let moves = relocation::plan(&state, &view, caps, |_| false, |_| false, Some(balancing)).moves;
+    if let Some(first) = moves.first() {
+        run(&mut state, first.operation());
+    }
+    assert!(moves.iter().all(|m| m.volume != VOLUME), "clones need it");
+    moves
+}
+
+#[test]
+fn clones_with_data_of_their_own_spread_over_the_pool() {
+    let moves = rebalanced(4 * GIB, 10 * GIB, 44 * GIB);
+    let volumes: BTreeSet<_> = moves.iter().map(|m| m.volume).collect();
+    assert_eq!((moves.len(), volumes.len()), (3, 3), "{moves:?}");
+}
+
+#[test]
+fn clones_keep_sharing_their_image_while_its_disks_have_space() {
+    assert_eq!(rebalanced(20 * GIB, 5 * GIB, 40 * GIB), []);
+    assert!(!rebalanced(20 * GIB, 5 * GIB, 85 * GIB).is_empty());
+}
+
+#[test]
+fn a_nearly_full_disk_sheds_clones_that_are_tiny_beside_it() {
+    let small = 64 << 20;
+    assert_eq!(rebalanced(small, small, 70 * GIB), []);
+    assert!(!rebalanced(small, small, 85 * GIB).is_empty());
+}
