@@ -11,6 +11,9 @@ mod grown_disks;
 pub mod growth;
 pub(super) mod isolated_node;
 pub mod multi_attach;
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
+mod outages;
 pub(super) mod read_only;
 pub(super) mod replica_count;
 pub(super) mod reverts;

@@ -81,6 +81,31 @@ fn a_deleted_volume_is_maintained_until_it_is_restored_or_expires() {
 }
 
 #[test]
+fn deleted_volumes_are_rebuilt_after_a_node_dies() {
+    let c = cluster(3);
+    c.ok(&["node", "cordon", "node-3"]);
+    for volume in ["trashed", "snapshotted"] {
+        c.volume(volume, "16MiB", 2);
+        attached(&c, volume, |nbd| nbd.write_stamp(0, 7).unwrap());
+    }
+    c.ok(&["snapshot", "create", "snapshotted", "--name", "kept"]);
+    c.ok(&["volume", "delete", "trashed", "--yes"]);
+    c.ok(&["pool", "update", "main", "--trash-retention", "0"]);
+    c.ok(&["volume", "delete", "snapshotted", "--yes"]);
+
+    // The daemon looks the volume up before it excludes the dead replica.
+    c.ok(&["node", "uncordon", "node-3"]);
+    c.ok(&["dev", "kill", "daemon-1"]);
+    c.ok(&["node", "drain", "node-1", "--wait", "--wait-timeout", "180"]);
+    c.ok(&["dev", "kill", "daemon-2"]);
+    c.ok(&["trash", "restore", "trashed"]);
+    c.ok(&["volume", "create", "clone", "--from-snapshot", "kept"]);
+    for volume in ["trashed", "clone"] {
+        attached(&c, volume, |nbd| assert_eq!(nbd.read_stamp(0).unwrap(), 7));
+    }
+}
+
+#[test]
 fn the_driver_trashes_deleted_claims_but_not_failed_clones() {
     let c = cluster(3);
     let driver = Driver::controller_only(&c, "csi");
