@@ -3,6 +3,8 @@
 //! Invariant: the text names the most specific obstacle that the leader knows, and the way out says
 //! whether an operator has to act.
 
+use std::time::Duration;
+
 use ashlar_proto::ids::{DiskId, ReplicaState, SnapshotId};
 
 use super::status::{disk_name, is_attachment_stuck, node_name};
@@ -11,8 +13,9 @@ use super::waits::{Operation, Wait};
 use crate::leader::liveness::{View, layers};
 use crate::model::{Group, Volume};
 use crate::planner::DiskView as _;
+use crate::planner::obstacle::{self, Obstacle};
 use crate::planner::placement::replacement::place_move;
-use crate::planner::relocation::check_may_move;
+use crate::planner::relocation::{check_may_move, last_replica};
 
 /// Disks that one sentence names.
 const NAMED_MAX: usize = 4;
@@ -180,6 +183,11 @@ impl Adviser<'_> {
         )
     }
 
+    /// The planners' reason, as if the replacement time never ended.
+    fn planned(&self, disk: DiskId) -> Option<Obstacle> {
+        obstacle::of(self.view.state, self.view, self.volume, disk, Duration::MAX)
+    }
+
     /// Why the replicas on a disk cannot get another disk now.
     fn placement_obstacle(&self, disk: DiskId) -> Option<Advice> {
         let (view, volume) = (self.view, self.volume);
@@ -191,6 +199,7 @@ impl Adviser<'_> {
         Some(advice(
             format!("a disk that can take the replica: {}", refusal.message),
             match view.alive(disk) {
+                _ if self.planned(disk) == Some(Obstacle::NoSpace) => Obstacle::NoSpace.way_out(),
                 true => "Add or uncordon a disk, or free space.",
                 false => "Bring the disk back, or add a disk in a free failure domain.",
             },
@@ -200,7 +209,19 @@ impl Adviser<'_> {
     fn replacement(&self, disk: DiskId) -> Advice {
         let source = || self.unavailable().filter(|_| self.volume.has_content());
         let obstacle = source().or_else(|| self.placement_obstacle(disk));
-        obstacle.unwrap_or_else(|| {
+        let early = || match self.planned(disk)? {
+            wait @ Obstacle::ReplaceAfter { remaining }
+                if remaining <= last_replica::REPLACE_AFTER =>
+            {
+                let offline = describe(self.view, disk, Fault::Offline);
+                Some(advice(
+                    format!("its return: {offline}"),
+                    format!("Too few replicas are left, so {wait}."),
+                ))
+            }
+            _ => None,
+        };
+        obstacle.or_else(early).unwrap_or_else(|| {
             advice(
                 format!("its return: {}", describe(self.view, disk, Fault::Offline)),
                 format!(
@@ -233,6 +254,9 @@ impl Adviser<'_> {
         let (view, mut percents) = (self.view, self.activity.rebuild_percents.iter());
         if let Some((_, percent)) = percents.find(|(target, _)| *target == disk) {
             return running(format!("the copy to finish: {percent} % is compared"));
+        }
+        if let Some(full @ (Obstacle::DiskFull | Obstacle::NoSpace)) = self.planned(disk) {
+            return advice(format!("free space: {full}"), full.way_out());
         }
         let node = view.state.disk(disk).map(|disk| disk.node);
         let isolated = &view.liveness.data_paths.verdict.isolated;

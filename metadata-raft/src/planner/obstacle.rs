@@ -37,21 +37,23 @@ pub enum Obstacle {
 }
 
 impl Obstacle {
-    /// What ends the wait.
+    /// What ends the wait, as a sentence.
     pub fn way_out(self) -> &'static str {
         match self {
             Self::NoSource => {
-                "bring back a disk with an in-sync replica, or see `ashlar replica promote --help`"
+                "Bring back a disk with an in-sync replica, or see `ashlar replica promote --help`."
             }
-            Self::ReplaceAfter { .. } => "bring the disk back, wait, or run `ashlar disk evacuate`",
-            Self::NoEligibleDisk => "bring the disk back, or add or uncordon a disk",
-            Self::NoSpace => "free space, add a disk, or raise the pool's over-provisioning",
+            Self::ReplaceAfter { .. } => {
+                "Bring the disk back, wait, or run `ashlar disk evacuate`."
+            }
+            Self::NoEligibleDisk => "Bring the disk back, or add or uncordon a disk.",
+            Self::NoSpace => "Free space, add a disk, or raise the pool's over-provisioning.",
             Self::ClonesDepend => {
-                "wait for the clones to move, or run `ashlar volume flatten` on them"
+                "Wait for the clones to move, or run `ashlar volume flatten` on them."
             }
-            Self::DiskFull => "free space on the disk, or add a disk",
+            Self::DiskFull => "Free space on the disk, or add a disk.",
             Self::PrimaryUnreachable => {
-                "restart the client, wait for its eviction, or run `ashlar volume detach`"
+                "Restart the client, wait for its eviction, or run `ashlar volume detach`."
             }
         }
     }
@@ -63,10 +65,7 @@ impl fmt::Display for Obstacle {
             Self::NoSource => "no in-sync replica is on an online disk",
             Self::ReplaceAfter { remaining } => {
                 let seconds = remaining.as_secs().max(1);
-                return write!(
-                    f,
-                    "the disk is offline, and the replica is replaced in {seconds} s"
-                );
+                return write!(f, "the replica is replaced in {seconds} s");
             }
             Self::NoEligibleDisk => {
                 "no schedulable disk is online outside the other replicas' failure domains"
