@@ -5,11 +5,12 @@
 //! whenever its closure is. An async loop would need a `Send` bound, which stable Rust cannot state
 //! for the future of an async closure.
 
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use tokio::time::{Instant, Sleep, sleep_until};
-use tonic::{Response, Status};
+use tonic::{Code, Response, Status};
 
 use super::schedule::{Schedule, Step};
 use super::{CallError, FailoverClient, RetryLimit, RetryPolicy, Stub};
@@ -81,6 +82,8 @@ pub(super) struct Call<'a> {
     timer: Pin<Box<Sleep>>,
     /// Address and status of the latest failed attempt.
     last_failure: Option<(&'a str, Status)>,
+    /// The members that have rejected this client's certificate, with their reasons.
+    rejections: BTreeMap<usize, Status>,
 }
 
 impl<'a> Call<'a> {
@@ -94,6 +97,7 @@ impl<'a> Call<'a> {
             began,
             timer: Box::pin(sleep_until(began)),
             last_failure: None,
+            rejections: BTreeMap::new(),
         }
     }
 
@@ -113,6 +117,13 @@ impl<'a> Call<'a> {
                         return Poll::Ready(Ok(()));
                     }
                     Poll::Ready(Err(status)) if (self.policy.is_retryable)(&status) => {
+                        self.failed(member, status);
+                    }
+                    Poll::Ready(Err(status)) if status.code() == Code::Unauthenticated => {
+                        self.rejections.insert(member, status.clone());
+                        if 2 * self.rejections.len() > client.addresses().len() {
+                            return Poll::Ready(Err(CallError::Rejected(status)));
+                        }
                         self.failed(member, status);
                     }
                     Poll::Ready(Err(status)) => {
@@ -169,6 +180,10 @@ impl<'a> Call<'a> {
     }
 
     fn exhausted(&mut self) -> CallError {
+        // No member has served the call, so a rejection is the most useful explanation.
+        if let Some((_, status)) = self.rejections.pop_first() {
+            return CallError::Rejected(status);
+        }
         let no_members = || ("", Status::unavailable("no metadata address is configured"));
         let (member, last) = self.last_failure.take().unwrap_or_else(no_members);
         let member = member.to_owned();

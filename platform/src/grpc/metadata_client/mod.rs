@@ -6,6 +6,8 @@
 //! Invariants:
 //! - Attempts may repeat and overlap. Callers give all attempts of a mutation the same request id,
 //!   so that the cluster applies it once.
+//! - A rejected certificate ends a call only if a majority of the members rejects it. One member
+//!   with a wrong clock or an outdated CA must not lock clients out.
 //! - Each reconnect resolves the member's name again, because a rescheduled member has a new IP
 //!   address.
 

@@ -64,6 +64,26 @@ async fn only_retryable_errors_move_the_preference() {
 }
 
 #[tokio::test]
+async fn only_a_majority_of_the_members_can_reject_a_certificate() {
+    use Code::{Unauthenticated, Unavailable};
+    let (client, _listener) = client(3, None).await;
+    let patient = RetryPolicy::with_deadline(PATIENCE);
+    let one_member = [
+        Unauthenticated,
+        Unavailable,
+        Unavailable,
+        Unauthenticated,
+        Code::Ok,
+    ];
+    scripted(&client, patient, &one_member).await.unwrap();
+    assert_eq!(client.preferred_index(), 1);
+    let result = scripted(&client, patient, &[Unauthenticated; 2]).await;
+    assert!(matches!(result, Err(CallError::Rejected(_))));
+    let result = scripted(&client, ONE_ROUND, &one_member[..3]).await;
+    assert_eq!(Status::from(result.unwrap_err()).code(), Unauthenticated);
+}
+
+#[tokio::test]
 async fn a_failed_round_returns_its_last_error() {
     for (hedge_after, preferred) in [(None, 0), (Some(PATIENCE), 1)] {
         let (client, _listener) = client(2, None).await;
