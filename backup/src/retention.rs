@@ -1,7 +1,10 @@
 //! Backup retention: a schedule keeps its newest backups of each volume.
 //!
-//! Invariant: retention never deletes the backup just created, or a newer one, whatever the clocks
-//! say.
+//! Invariants:
+//! - Retention never deletes the backup just created, or a newer one, whatever the clocks say.
+//! - One wrong clock cannot make a backup count as older than it is.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use uuid::Uuid;
 
@@ -51,33 +54,56 @@ pub async fn reclaim_space(repository: &Repository) -> Result<()> {
     Ok(())
 }
 
-/// The backups beyond the newest `keep`. One that appears newer than `newest` is kept: it comes
-/// from a concurrent run, which applies the same rule, or from a clock that was ahead.
+/// The backups that have at least `keep` provably newer ones, up to `newest`. One that appears
+/// newer than `newest` is kept and does not count: it comes from a concurrent run, which applies
+/// the same rule, or from a clock that was ahead.
 fn expired<'a>(
     backups: &'a [Manifest],
     newest: &Manifest,
     schedule: &str,
     keep: u32,
 ) -> Vec<&'a Manifest> {
-    fn order(manifest: &Manifest) -> (u64, Uuid) {
-        (manifest.finished_unix_ms, manifest.backup_id)
-    }
-    let mut older: Vec<_> = backups
+    let history = History::new(backups.iter().chain([newest]));
+    let older: Vec<_> = backups
         .iter()
         .filter(|m| m.schedule.as_deref() == Some(schedule))
         .filter(|m| m.origin.volume_id == newest.origin.volume_id)
         .filter(|m| m.origin.cluster_id == newest.origin.cluster_id)
-        .filter(|m| order(m) < order(newest))
+        .filter(|m| history.is_newer(newest, m))
         .collect();
-    older.sort_by_key(|m| order(m));
-    older.truncate((older.len() + 1).saturating_sub(keep as usize));
-    older
+    let newer = |m: &Manifest| 1 + older.iter().filter(|o| history.is_newer(o, m)).count();
+    let mut expired = older.clone();
+    expired.retain(|m| newer(m) >= keep as usize);
+    expired.sort_by_key(|m| (m.finished_unix_ms, m.backup_id));
+    expired
+}
+
+/// For each backup, its base, the base of that, and so on, as far as they are known.
+struct History(BTreeMap<Uuid, BTreeSet<Uuid>>);
+
+impl History {
+    fn new<'a>(backups: impl Iterator<Item = &'a Manifest>) -> Self {
+        let bases: BTreeMap<_, _> = backups.map(|m| (m.backup_id, m.base)).collect();
+        let ancestors = |id: &Uuid| {
+            let chain = std::iter::successors(bases[id], |base| *bases.get(base)?);
+            // Manifests are input, and could form a cycle.
+            (*id, chain.take(bases.len()).collect())
+        };
+        Self(bases.keys().map(ancestors).collect())
+    }
+
+    /// An incremental backup is newer than its ancestors. Otherwise the worker's clock and the
+    /// cluster's must agree.
+    fn is_newer(&self, a: &Manifest, b: &Manifest) -> bool {
+        let descends = |a: &Manifest, b: &Manifest| self.0[&a.backup_id].contains(&b.backup_id);
+        let by_clocks = (a.finished_unix_ms, a.backup_id) > (b.finished_unix_ms, b.backup_id)
+            && a.origin.snapshot_unix_ms >= b.origin.snapshot_unix_ms;
+        !descends(b, a) && (descends(a, b) || by_clocks)
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
     use crate::Compression;
     use crate::repository::manifest::Origin;
@@ -125,5 +151,21 @@ mod tests {
         // The clock was ahead when the third was made, and was set right.
         let all = [made(1, 10), made(4, 25), made(3, 30)];
         assert_eq!(ids(expired(&all, &all[1], "nightly", 1)), [1]);
+    }
+
+    #[test]
+    fn a_backup_from_a_clock_that_was_behind_does_not_expire_early() {
+        let wrong = || [made(1, 100), made(2, 200), made(3, 5), made(4, 400)];
+        let (mut incremental, mut full) = (wrong(), wrong());
+        for n in 1..4 {
+            incremental[n].base = Some(incremental[n - 1].backup_id);
+            full[n].origin.snapshot_unix_ms = n as u64;
+        }
+        let ids = |all: &[Manifest; 4]| -> Vec<u128> {
+            let found = expired(all, &all[3], "nightly", 2);
+            found.iter().map(|m| m.backup_id.as_u128()).collect()
+        };
+        assert_eq!(ids(&incremental), [1, 2]);
+        assert_eq!(ids(&full), [1]);
     }
 }
