@@ -80,18 +80,26 @@ fn save(
     bytes: &[u8],
 ) -> io::Result<PathBuf> {
     std::fs::create_dir_all(&options.directory)?;
-    // Zero-padded, so that names sort by time.
-    let name = format!("{prefix}{now_unix_ms:015}{SUFFIX}");
+    let mut own = own_files(&options.directory, prefix)?;
+    // Zero-padded and rising whatever the clock shows, so that names sort in the order of writing.
+    let times = own.iter().filter_map(|path| time_of(path, prefix));
+    let time = times.fold(now_unix_ms, |time, old| time.max(old.saturating_add(1)));
+    let name = format!("{prefix}{time:015}{SUFFIX}");
     let path = options.directory.join(name);
     backup::save(&path, bytes)?;
-    let mut own = own_files(&options.directory, prefix)?;
-    // Files with later timestamps were written while the clock was ahead; they are older.
-    let up_to_this = own.iter().position(|p| *p == path).map_or(0, |at| at + 1);
-    own.rotate_left(up_to_this);
+    own.push(path.clone());
     for old in &own[..own.len().saturating_sub(options.keep)] {
         std::fs::remove_file(old)?;
     }
     Ok(path)
+}
+
+fn time_of(path: &Path, prefix: &str) -> Option<u64> {
+    let name = path.file_name()?.to_str()?;
+    name.strip_prefix(prefix)?
+        .strip_suffix(SUFFIX)?
+        .parse()
+        .ok()
 }
 
 /// Backups of a member, the oldest first.
@@ -137,8 +145,15 @@ mod tests {
             kept.iter().any(|f| f.to_string_lossy().contains(time))
         };
         assert!(is_kept("000000000000010"));
-        // The clock was ahead, and was set right.
-        save(&options, &own, 11, b"state").unwrap();
-        assert!(is_kept("000000000000011") && is_kept("000000000000010"));
+        // The last two are kept while the clock jumps back and forth.
+        let mut previous = b"state".to_vec();
+        for now in [11, 5_000, 2, 6_000_u64] {
+            let bytes = now.to_le_bytes().to_vec();
+            save(&options, &own, now, &bytes).unwrap();
+            let kept = own_files(&options.directory, &own).unwrap();
+            let kept: Vec<_> = kept.iter().map(|f| std::fs::read(f).unwrap()).collect();
+            assert_eq!(kept, [previous, bytes.clone()]);
+            previous = bytes;
+        }
     }
 }
