@@ -173,6 +173,11 @@ pub async fn run(args: &OrphansArgs, context: &mut Context) -> Result<()> {
     let unused = args.unused_for.unwrap_or(days * 24 * HOUR_MS);
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     let now = now.map_or(0, |n| u64::try_from(n.as_millis()).unwrap_or(u64::MAX));
+    // If this machine's clock is ahead, every unused volume would look old enough. Only an admin
+    // can read the cluster time.
+    let overview = context.metadata.view::<Value>("overview", &[]).await;
+    let cluster_time = overview.ok().and_then(|view| view["unix_ms"].as_u64());
+    let now = cluster_time.map_or(now, |cluster_time| cluster_time.min(now));
     volumes.retain(|v| is_orphan(v, &known, unused, now));
     volumes.sort_by_key(|v| v.idle_since_unix_ms);
     let mut views = Vec::with_capacity(volumes.len());
