@@ -248,6 +248,7 @@ pub const PROCEDURES: &[Procedure] = &[
     reads("ashlar.raft.v1.Raft/TransferLeader", MEMBERS),
     reads("ashlar.raft.v1.Raft/InstallSnapshot", MEMBERS),
     reads("ashlar.raft.v1.Raft/Propose", MEMBERS),
+    reads("ashlar.raft.v1.Raft/Probe", MEMBERS),
     reads("ashlar.daemon.v1.StorageDaemon/GetStatus", ADMINS),
     changes("ashlar.daemon.v1.StorageDaemon/AddDisk", ADMINS),
     changes("ashlar.daemon.v1.StorageDaemon/RemoveDisk", ADMINS),

@@ -10,10 +10,12 @@ pub(crate) mod fault;
 pub(crate) mod peers;
 mod read_barrier;
 pub(crate) mod role;
+pub(crate) mod survey;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use ashlar_platform::level;
@@ -27,12 +29,14 @@ use tonic::Status;
 use self::fault::{Fault, Unconfirmed, no_quorum, write_fault};
 use self::read_barrier::ReadBarrier;
 use self::role::Role;
+use self::survey::Survey;
 use crate::metrics::{Outcome, Proposal};
 use crate::model::recovery::STEP_BYTES_MAX;
 use crate::model::{Answer, Command, Operation, validate};
 use crate::raft::codec;
 use crate::raft::state_machine::{Shared, StateGuard};
 use crate::raft::types::{MemberId, Raft};
+use crate::raft::vitals::Vitals;
 
 /// Time for a quorum to confirm a command or a read.
 const QUORUM_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -72,6 +76,8 @@ pub struct Consensus {
     startup: Startup,
     reads: ReadBarrier<Result<(), Unconfirmed>>,
     membership_lock: Mutex<()>,
+    vitals: Arc<Vitals>,
+    survey: std::sync::Mutex<Survey>,
 }
 
 impl Consensus {
@@ -90,7 +96,23 @@ impl Consensus {
             startup,
             reads: ReadBarrier::default(),
             membership_lock: Mutex::default(),
+            vitals: Arc::default(),
+            survey: std::sync::Mutex::default(),
         }
+    }
+
+    pub(crate) fn with_vitals(self, vitals: Arc<Vitals>) -> Self {
+        Self { vitals, ..self }
+    }
+
+    /// This member's own condition.
+    pub(crate) fn vitals(&self) -> &Arc<Vitals> {
+        &self.vitals
+    }
+
+    /// Locks the evidence from all members. Take no other lock while holding it.
+    pub(crate) fn survey(&self) -> MutexGuard<'_, Survey> {
+        self.survey.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn id(&self) -> MemberId {
@@ -251,6 +273,11 @@ impl Consensus {
 
     /// Checks that this member can serve requests, and otherwise returns the reason.
     pub fn readiness(&self) -> Result<(), String> {
+        if let Some(damage) = self.vitals.damage() {
+            return Err(format!(
+                "this member is recovering from the others: {damage}"
+            ));
+        }
         let role = self.role.borrow();
         match (&role.leader, role.in_touch) {
             _ if role.stopping => Err("stopping".to_owned()),
@@ -269,19 +296,17 @@ impl Consensus {
         }
     }
 
-    /// Transfers the leadership to another voter, if one responds.
+    /// Transfers the leadership to the fittest other voter, if one responds.
     pub async fn step_down(&self) {
         let mut role = self.role.clone();
         if role.borrow_and_update().leading_term.is_none() {
             return;
         }
         let deadline = tokio::time::Instant::now() + HAND_OVER_DEADLINE;
-        for member in self
-            .cluster()
-            .members
-            .iter()
-            .filter(|m| m.voter && m.id != self.id)
-        {
+        let mut successors = self.cluster().members;
+        successors.retain(|m| m.voter && m.id != self.id);
+        successors.sort_by_key(|m| self.survey().unfitness(m.id));
+        for member in successors {
             if let Err(error) = self.raft.trigger().transfer_leader(member.id).await {
                 tracing::warn!(%error, "cannot transfer the leadership");
                 return;

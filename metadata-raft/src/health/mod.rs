@@ -12,6 +12,7 @@
 
 pub(crate) mod advice;
 mod evaluate;
+pub(crate) mod members;
 pub(crate) mod rules;
 pub(crate) mod status;
 #[cfg(test)]

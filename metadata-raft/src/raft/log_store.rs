@@ -10,13 +10,15 @@
 //!   removed afterwards by the flush thread, a few at a time between its syncs: openraft waits for a purge in the
 //!   loop that also appends and answers, and removing thousands of entries there would stop it for 0.1 s. What a
 //!   crash leaves of them is removed after the next start.
+//! - The witness follows the log after each sync, before anything is acknowledged. It is lowered
+//!   before entries are truncated.
 //! - A failed sync or removal is final: every later callback fails, openraft stops, the member must restart.
 
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, RaftLogStorage};
@@ -26,6 +28,9 @@ use tokio::sync::oneshot;
 use super::codec;
 use super::engine::{LogEngine, MetaKey};
 use super::types::{Entry, LogId, TypeConfig, Vote};
+use super::verify;
+use super::vitals::{Syncer, Vitals};
+use super::witness::{Position, Promise, Record, Witness, promise};
 
 /// Flush requests that may wait; more block the sender.
 const FLUSH_QUEUE_MAX: usize = 1024;
@@ -63,6 +68,33 @@ impl Added {
     }
 }
 
+/// The observers of a log's progress.
+#[derive(Default)]
+struct Progress {
+    /// What the engine will hold durably after its next sync.
+    position: Mutex<Position>,
+    witness: Option<Witness>,
+    vitals: Arc<Vitals>,
+}
+
+impl Progress {
+    fn position(&self) -> MutexGuard<'_, Position> {
+        self.position.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Syncs the engine, and then moves the witness to what that made durable.
+    fn sync(&self, engine: &dyn LogEngine) -> io::Result<()> {
+        let position = *self.position();
+        self.vitals.sync(Syncer::Log, || engine.sync())?;
+        match &self.witness {
+            Some(witness) if witness.advance(position)? => {
+                self.vitals.sync(Syncer::Log, || witness.sync())
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
 /// The log, the vote and what is around them.
 #[derive(Clone)]
 pub struct LogStore {
@@ -71,11 +103,56 @@ pub struct LogStore {
     /// The lowest index that is not purged.
     first: Arc<AtomicU64>,
     added: Arc<Added>,
+    progress: Arc<Progress>,
 }
 
 impl LogStore {
     /// A log store on an engine; starts its flush thread, which ends with the last clone.
     pub fn new(engine: Arc<dyn LogEngine>) -> io::Result<Self> {
+        Self::start(engine, Progress::default())
+    }
+
+    /// A log store that keeps a witness, and reports its syncs and votes to `vitals`.
+    pub(crate) fn witnessed(
+        engine: Arc<dyn LogEngine>,
+        witness: Witness,
+        vitals: Arc<Vitals>,
+    ) -> io::Result<Self> {
+        let position = verify::position(&*engine)?;
+        vitals.voting.send_modify(|v| v.vote = position.vote);
+        if witness.advance(position)? {
+            witness.sync()?;
+        }
+        let progress = Progress {
+            position: Mutex::new(position),
+            witness: Some(witness),
+            vitals,
+        };
+        Self::start(engine, progress)
+    }
+
+    /// Gives an empty engine the vote of a lost log. The log is not admitted, so that a release
+    /// without a witness refuses it.
+    pub(crate) fn prepare_replacement(
+        engine: &dyn LogEngine,
+        vote: Option<Promise>,
+    ) -> io::Result<()> {
+        engine.set_meta(MetaKey::Admitted, Some(Vec::new()))?;
+        let vote = vote.map(|(term, member)| codec::encode(&Vote::new(term, member)));
+        engine.set_meta(MetaKey::Vote, vote.transpose()?)?;
+        engine.sync()
+    }
+
+    /// Changes the witness durably. It blocks.
+    pub(crate) fn sync_witness(&self, change: impl FnOnce(&mut Record)) -> io::Result<()> {
+        self.progress.witness.as_ref().map_or(Ok(()), |witness| {
+            witness.update(change)?;
+            witness.sync()
+        })
+    }
+
+    fn start(engine: Arc<dyn LogEngine>, progress: Progress) -> io::Result<Self> {
+        let progress = Arc::new(progress);
         let (flush, waiters) = mpsc::sync_channel(FLUSH_QUEUE_MAX);
         let first = match purged(&*engine)? {
             Some(id) => id.index.saturating_add(1),
@@ -87,6 +164,7 @@ impl LogStore {
             engine: engine.clone(),
             first: first.clone(),
             added: added.clone(),
+            progress: progress.clone(),
             removed_below: 0,
             removed: false,
             failed: None,
@@ -99,6 +177,7 @@ impl LogStore {
             flush,
             first,
             added,
+            progress,
         })
     }
 
@@ -175,6 +254,7 @@ struct FlushThread {
     engine: Arc<dyn LogEngine>,
     first: Arc<AtomicU64>,
     added: Arc<Added>,
+    progress: Arc<Progress>,
     /// No entry below this index is left.
     removed_below: u64,
     /// Something was removed since the last sync.
@@ -211,7 +291,7 @@ impl FlushThread {
         if (asked || self.removed) && self.failed.is_none() {
             // What is added meanwhile may not be.
             let added = self.added.all.load(Ordering::Acquire);
-            match self.engine.sync() {
+            match self.progress.sync(&*self.engine) {
                 Ok(()) => self.added.durable.store(added, Ordering::Release),
                 Err(error) => {
                     tracing::error!(%error, "cannot sync the Raft log; this member is stopping. Check its disk and restart it");
@@ -323,9 +403,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        self.progress.vitals.begin_vote(vote);
         self.engine
             .set_meta(MetaKey::Vote, Some(codec::encode(vote)?))?;
-        self.sync().await
+        self.progress.position().vote = Some(promise(vote));
+        self.sync().await?;
+        self.progress.vitals.end_vote();
+        Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
@@ -352,14 +436,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         let encoded = entries
             .into_iter()
-            .map(|e| Ok((e.log_id().index, codec::encode(&e)?)))
+            .map(|e| Ok((e.log_id(), codec::encode(&e)?)))
             .collect::<io::Result<Vec<_>>>()?;
-        for (index, value) in encoded {
+        for (id, value) in encoded {
             if self.added.unsynced() >= UNSYNCED_BYTES_MAX {
                 self.sync().await?;
             }
             let bytes = value.len() as u64;
-            self.engine.put(vec![(index, value)])?;
+            self.engine.put(vec![(id.index, value)])?;
+            self.progress.position().last = Some(id);
             self.added.all.fetch_add(bytes, Ordering::Release);
         }
         self.flush
@@ -369,6 +454,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let first = last_log_id.map_or(0, |id| id.index.saturating_add(1));
+        if self.progress.witness.is_some() && self.progress.position().last > last_log_id {
+            self.progress.position().last = last_log_id;
+            self.sync().await?;
+        }
         while let Some((last, _)) = self.engine.last()?
             && last >= first
         {
@@ -385,6 +474,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
         self.engine
             .set_meta(MetaKey::Purged, Some(codec::encode(&log_id)?))?;
+        let last = self.progress.position().last;
+        self.progress.position().last = last.max(Some(log_id));
         self.sync().await?;
         self.first
             .fetch_max(log_id.index.saturating_add(1), Ordering::Release);

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use ashlar_platform::grpc;
@@ -32,6 +32,7 @@ use super::codec::{self, CODEC_VERSION, VALUE_BYTES_MAX};
 use super::snapshot_file::SnapshotHandle;
 use super::state_machine::Shared;
 use super::types::{MemberId, SnapshotMeta, TypeConfig, Vote};
+use super::vitals::{STALL, Vitals};
 
 type Client = pb::raft_client::RaftClient<Channel>;
 type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotHandle>;
@@ -88,6 +89,27 @@ pub struct NetworkFactory {
     tls: Option<Arc<Tls>>,
     configured: BTreeMap<MemberId, String>,
     failed: FailedAddresses,
+    votes: PendingVotes,
+    vitals: Arc<Vitals>,
+}
+
+/// The members that have not yet responded to a vote request.
+#[derive(Clone, Default)]
+struct PendingVotes(Arc<Mutex<BTreeMap<MemberId, Weak<()>>>>);
+
+impl PendingVotes {
+    /// The vote is pending until the result is dropped.
+    fn begin(&self, member: MemberId) -> Arc<()> {
+        let pending = Arc::new(());
+        let mut votes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        votes.insert(member, Arc::downgrade(&pending));
+        pending
+    }
+
+    fn contains(&self, member: MemberId) -> bool {
+        let votes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        votes.get(&member).is_some_and(|v| v.strong_count() > 0)
+    }
 }
 
 /// For each member, the address at which a message failed last. All connections to a member share
@@ -109,7 +131,14 @@ impl NetworkFactory {
             tls,
             configured: BTreeMap::new(),
             failed: FailedAddresses::default(),
+            votes: PendingVotes::default(),
+            vitals: Arc::default(),
         }
+    }
+
+    /// Sends no entries or heartbeats while `vitals` is muted.
+    pub(crate) fn with_vitals(self, vitals: Arc<Vitals>) -> Self {
+        Self { vitals, ..self }
     }
 
     /// Also tries these addresses for members that do not respond at their recorded ones.
@@ -139,6 +168,8 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
             target,
             routes: addresses.filter_map(|a| self.route(target, a)).collect(),
             failed: self.failed.clone(),
+            votes: self.votes.clone(),
+            vitals: self.vitals.clone(),
             shared: self.shared.clone(),
         }
     }
@@ -150,6 +181,8 @@ pub struct Peer {
     /// The recorded address, then the configured one if that differs.
     routes: Vec<Route>,
     failed: FailedAddresses,
+    votes: PendingVotes,
+    vitals: Arc<Vitals>,
     shared: Shared,
 }
 
@@ -193,6 +226,10 @@ impl Drop for Attempt<'_> {
 impl Peer {
     /// The route for the next message: the first that did not fail last.
     fn route(&self) -> Result<&Route, RPCError<TypeConfig>> {
+        #[cfg(test)]
+        if self.vitals.is_cut_off(self.target) {
+            return Err(unreachable("cut off"));
+        }
         let failed = self.failed.lock();
         let mut routes = self.routes.iter();
         let route = routes.find(|route| failed.get(&self.target) != Some(&route.address));
@@ -328,8 +365,12 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+        if self.vitals.is_muted() {
+            return Err(unreachable("this leader has no quorum, and pauses"));
+        }
+        // The response waits for the follower's disk. openraft ends a heartbeat sooner by itself.
         let envelope = self.envelope(rpc)?;
-        let patience = patience(&option, envelope.payload.len() as u64);
+        let patience = STALL + patience(&option, envelope.payload.len() as u64);
         let send = |mut c: Client| async move { c.append_entries(envelope).await };
         self.call(patience, send).await
     }
@@ -337,11 +378,13 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let envelope = self.envelope(Ballot::Vote(rpc))?;
         let send = |mut c: Client| async move { c.vote(envelope).await };
-        self.call(option.hard_ttl(), send).await
+        let _pending = self.votes.begin(self.target);
+        // The response waits for the voter's disk (`runtime`).
+        self.call(STALL, send).await
     }
 
     async fn pre_vote(
@@ -349,6 +392,10 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        // A new election would discard the vote that a slow disk is still writing.
+        if self.votes.contains(self.target) {
+            return Err(unreachable("the last vote request is still pending"));
+        }
         let envelope = self.envelope(Ballot::PreVote(rpc))?;
         let send = |mut c: Client| async move { c.vote(envelope).await };
         self.call(option.hard_ttl(), send).await

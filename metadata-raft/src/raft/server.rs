@@ -3,7 +3,10 @@
 //! Invariants:
 //! - A message of another cluster, for another member, or of another version is refused before openraft sees it.
 //! - A member that may have forgotten what it promised hears none at all ([`Admission`]).
+//! - A member that is recovering lost entries accepts a leader's log, but takes no part in elections.
+//! - A heartbeat does not wait for a slow disk, so that the leader keeps its lease and serves reads.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -23,6 +26,7 @@ use super::snapshot_file::{SnapshotDirectory, SnapshotHandle};
 use super::state_machine::Shared;
 use super::timers::Contact;
 use super::types::{MemberId, Raft, TypeConfig};
+use super::vitals::Vitals;
 
 type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotHandle>;
 
@@ -30,6 +34,8 @@ type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotHan
 const SNAPSHOT_BYTES_MAX: u64 = 4 << 30;
 /// A message waits so long for a member that is about to take part: shorter than whoever sent it.
 const ADMISSION_PATIENCE: Duration = Duration::from_millis(300);
+/// A heartbeat waits this long for openraft, which responds only once all earlier entries are synced.
+const HEARTBEAT_PATIENCE: Duration = Duration::from_millis(100);
 
 /// Whether this member takes part in decisions (`rpc::admission` finds out).
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -50,6 +56,8 @@ pub struct RaftServer {
     directory: SnapshotDirectory,
     admission: watch::Receiver<Admission>,
     contact: Arc<Contact>,
+    /// `None`: nothing is known about the log, so every heartbeat waits for it.
+    vitals: Option<Arc<Vitals>>,
 }
 
 impl RaftServer {
@@ -69,7 +77,52 @@ impl RaftServer {
             directory,
             admission,
             contact,
+            vitals: None,
         }
+    }
+
+    /// `vitals` must be those of the member's log store.
+    pub(crate) fn with_vitals(self, vitals: Arc<Vitals>) -> Self {
+        let vitals = Some(vitals);
+        Self { vitals, ..self }
+    }
+
+    /// Returns once this member takes part in elections.
+    async fn may_vote(&self) -> Result<(), Status> {
+        self.admitted().await?;
+        match self.vitals.as_ref().and_then(|vitals| vitals.damage()) {
+            None => Ok(()),
+            Some(damage) => Err(Status::unavailable(format!(
+                "member {} does not vote until it has recovered: {damage}",
+                self.id
+            ))),
+        }
+    }
+
+    async fn append(
+        &self,
+        message: AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendEntriesResponse<TypeConfig>, Status> {
+        let (vote, previous) = (message.vote, message.prev_log_id);
+        let last = message.entries.last().map(|entry| entry.log_id);
+        let mut append = pin!(self.raft.append_entries(message));
+        let Some(vitals) = &self.vitals else {
+            return append.await.map_err(stopped);
+        };
+        vitals.hear_leader(&vote);
+        let answer = match tokio::time::timeout(HEARTBEAT_PATIENCE, &mut append).await {
+            Ok(answer) => answer,
+            // openraft still processes the heartbeat.
+            Err(_) if last.is_none() && vitals.may_acknowledge(&vote, previous) => {
+                return Ok(AppendEntriesResponse::Success);
+            }
+            Err(_) => append.await,
+        };
+        let answer = answer.map_err(stopped)?;
+        if answer.is_success() {
+            vitals.acknowledge(&vote, last.or(previous));
+        }
+        Ok(answer)
     }
 
     /// Returns once this member takes part.
@@ -93,22 +146,27 @@ impl RaftServer {
                 envelope.version
             )));
         }
-        let theirs = ClusterId::from_slice(&envelope.cluster_id).unwrap_or_default();
+        let Addressed { to, message } = codec::decode(&envelope.payload)
+            .map_err(|e| Status::invalid_argument(e.to_string()))?;
+        self.check_receiver(&envelope.cluster_id, to)?;
+        Ok(message)
+    }
+
+    fn check_receiver(&self, cluster: &[u8], to: MemberId) -> Result<(), Status> {
+        let theirs = ClusterId::from_slice(cluster).unwrap_or_default();
         let ours = self.shared.state().cluster();
         if !theirs.is_nil() && !ours.is_nil() && theirs != ours {
             return Err(Status::failed_precondition(format!(
                 "this member belongs to cluster {ours}, not {theirs}"
             )));
         }
-        let Addressed { to, message } = codec::decode(&envelope.payload)
-            .map_err(|e| Status::invalid_argument(e.to_string()))?;
         if to != self.id {
             return Err(Status::failed_precondition(format!(
                 "this is member {}, not {to}",
                 self.id
             )));
         }
-        Ok(message)
+        Ok(())
     }
 
     fn seal<T: Serialize>(&self, message: &T) -> Result<Response<pb::Envelope>, Status> {
@@ -140,7 +198,7 @@ impl pb::raft_server::Raft for RaftServer {
                 self.shared.announce(&command.operation);
             }
         }
-        let answer = self.raft.append_entries(message).await.map_err(stopped)?;
+        let answer = self.append(message).await?;
         // Whoever has a successor is no leader.
         if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
             self.contact.hear(arrived);
@@ -149,7 +207,7 @@ impl pb::raft_server::Raft for RaftServer {
     }
 
     async fn vote(&self, request: Request<pb::Envelope>) -> Result<Response<pb::Envelope>, Status> {
-        self.admitted().await?;
+        self.may_vote().await?;
         let answer = match self.open(request.get_ref())? {
             Ballot::Vote(ballot) => self.raft.vote(ballot).await.map_err(stopped)?,
             Ballot::PreVote(ballot) => self.raft.pre_vote(ballot).await.map_err(stopped)?,
@@ -161,7 +219,7 @@ impl pb::raft_server::Raft for RaftServer {
         &self,
         request: Request<pb::Envelope>,
     ) -> Result<Response<pb::Envelope>, Status> {
-        self.admitted().await?;
+        self.may_vote().await?;
         let message: TransferLeaderRequest<TypeConfig> = self.open(request.get_ref())?;
         let answer = self
             .raft
@@ -218,6 +276,16 @@ impl pb::raft_server::Raft for RaftServer {
             .await
             .map_err(stopped)?;
         self.seal(&answer)
+    }
+
+    async fn probe(
+        &self,
+        request: Request<pb::ProbeRequest>,
+    ) -> Result<Response<pb::ProbeResponse>, Status> {
+        let request = request.get_ref();
+        self.check_receiver(&request.cluster_id, request.member)?;
+        let report = self.vitals.as_ref().map(|v| Response::new(v.report()));
+        report.ok_or_else(|| Status::unimplemented("this member collects no evidence"))
     }
 
     async fn propose(

@@ -28,6 +28,7 @@ use std::time::Duration;
 use ashlar_platform::timer_slack::with_timer_slack;
 
 use super::engine::{LogEngine, MetaKey};
+use super::verify::Corrupt;
 
 /// Bytes that sled may cache: the log's tail.
 const CACHE_BYTES: u64 = 8 * 1024 * 1024;
@@ -111,9 +112,17 @@ fn remove_unfinished(directory: &Path) -> io::Result<()> {
 }
 
 fn io_error(error: sled::Error) -> io::Error {
+    use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
     match error {
-        sled::Error::Io(error) => error,
-        other => io::Error::other(other),
+        // These kinds mean that one of sled's files is truncated or gone.
+        sled::Error::Io(error)
+            if !matches!(error.kind(), InvalidData | NotFound | UnexpectedEof) =>
+        {
+            error
+        }
+        // A bug of sled would strike all members alike, and must not cost them their logs.
+        bug @ sled::Error::ReportableBug(_) => io::Error::other(bug),
+        other => io::Error::other(Corrupt(other.to_string())),
     }
 }
 

@@ -48,6 +48,27 @@ impl SnapshotHandle {
         Ok(bytes)
     }
 
+    /// Whether the checksum matches. It holds for a snapshot of a newer release too.
+    pub(super) fn is_intact(&self) -> io::Result<bool> {
+        let Some(body_bytes) = self.length.checked_sub(4) else {
+            return Ok(false);
+        };
+        let mut body = Summing {
+            inner: BufReader::with_capacity(BUFFER_BYTES, self.reader().take(body_bytes)),
+            crc: 0,
+        };
+        io::copy(&mut body, &mut io::sink())?;
+        Ok(body_bytes > 0 && self.read_at(body_bytes, 4)? == body.crc.to_le_bytes())
+    }
+
+    fn open(path: &Path) -> io::Result<Self> {
+        let file = File::open(path)?;
+        Ok(Self {
+            length: file.metadata()?.len(),
+            file: Arc::new(file),
+        })
+    }
+
     /// A reader of its own position.
     fn reader(&self) -> impl Read + '_ {
         HandleReader {
@@ -235,15 +256,24 @@ impl SnapshotDirectory {
         Ok(files)
     }
 
+    /// The last index of the newest intact snapshot, and the corrupt files that are newer.
+    pub(crate) fn verify(&self) -> io::Result<(Option<u64>, Vec<PathBuf>)> {
+        let mut corrupt = Vec::new();
+        for path in self.files()?.into_iter().rev() {
+            let index = path.file_stem().and_then(|s| s.to_str()?.parse().ok());
+            if index.is_some() && SnapshotHandle::open(&path)?.is_intact()? {
+                return Ok((index, corrupt));
+            }
+            corrupt.push(path);
+        }
+        Ok((None, corrupt))
+    }
+
     /// The newest snapshot that verifies, with its state.
     pub fn load_newest(&self) -> io::Result<Option<(SnapshotMeta, State, SnapshotHandle)>> {
         let mut damaged = None;
         for path in self.files()?.into_iter().rev() {
-            let file = File::open(&path)?;
-            let handle = SnapshotHandle {
-                length: file.metadata()?.len(),
-                file: Arc::new(file),
-            };
+            let handle = SnapshotHandle::open(&path)?;
             match read(&handle) {
                 Ok((meta, state)) => return Ok(Some((meta, state, handle))),
                 Err(error) => {

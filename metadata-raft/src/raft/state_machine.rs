@@ -304,10 +304,24 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
-        Ok(current.as_ref().map(|(meta, handle)| Snapshot {
-            meta: meta.clone(),
-            snapshot: handle.clone(),
-        }))
+        let current = self
+            .current
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
+        let Some((meta, snapshot)) = current else {
+            return Ok(None);
+        };
+        // A follower stops on a corrupt snapshot, and would get the same one after its restart.
+        let file = snapshot.clone();
+        let verified = tokio::task::spawn_blocking(move || file.is_intact()).await?;
+        if verified.unwrap_or(false) {
+            return Ok(Some(Snapshot { meta, snapshot }));
+        }
+        tracing::warn!(
+            "the Raft snapshot is corrupt or unreadable; writing a new one from memory. Check this member's disk"
+        );
+        let mut builder = self.get_snapshot_builder().await;
+        builder.build_snapshot().await.map(Some)
     }
 }

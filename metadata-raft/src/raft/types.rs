@@ -9,6 +9,7 @@ openraft::declare_raft_types!(
     pub TypeConfig:
         D = Command,
         R = Option<Response>,
+        AsyncRuntime = super::runtime::Runtime,
 );
 
 impl fmt::Display for Command {

@@ -203,9 +203,10 @@ async fn retry(cx: &Context, timeout: Duration, origin: &Origin, call: &mut dyn 
     }
 }
 
-/// A status with a source comes from a broken connection, not from the leader.
+/// A status with a source comes from a broken connection, not from the leader. UNAUTHENTICATED is
+/// about this member's certificate or the leader's clock, not about the caller.
 fn is_retryable(status: &Status) -> bool {
-    status.code() == Code::Unavailable || status.source().is_some()
+    matches!(status.code(), Code::Unavailable | Code::Unauthenticated) || status.source().is_some()
 }
 
 /// The leader's view of the cluster, after a quorum has confirmed its leadership.

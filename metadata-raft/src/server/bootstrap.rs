@@ -14,6 +14,8 @@
 //! fully restarted cluster could never elect a leader. An old copy can therefore still lose entries
 //! that no other running member has.
 //!
+//! A member whose witness shows a loss skips admission, and recovers instead (`rejoin`).
+//!
 //! Invariants:
 //! - Before admission a member accepts no Raft message ([`Admission`]) and starts no cluster. The
 //!   exception is a single initial member: it creates a cluster id first, so that members of its
@@ -39,12 +41,14 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 use super::options::Options;
+use super::rejoin::rejoin;
 use crate::context::Context;
 use crate::model::RequestKey;
 use crate::raft::log_store::LogStore;
 use crate::raft::network::channel;
 use crate::raft::server::Admission;
 use crate::raft::types::MemberId;
+use crate::raft::witness::Recovery;
 use crate::rpc::auth::origin::Origin;
 
 /// Delay per rank before an initial member initializes the cluster itself.
@@ -111,11 +115,12 @@ pub(crate) fn startup_refusal(
     options: &Options,
     log: &LogStore,
     has_snapshot: bool,
+    is_recovering: bool,
 ) -> io::Result<Option<String>> {
     if log.is_outdated()? {
         return Ok(Some(data_outdated_message(options.id)));
     }
-    if log.is_admitted()? {
+    if is_recovering || log.is_admitted()? {
         return Ok(None);
     }
     // A single member that stopped before its admission, for example while awaiting recovery, has
@@ -153,7 +158,7 @@ pub(crate) fn data_outdated_message(id: MemberId) -> String {
 }
 
 /// The state of this member's log at start-up.
-struct LocalLog {
+pub(super) struct LocalLog {
     id: MemberId,
     /// Nil if the data predates the cluster id.
     cluster: ClusterId,
@@ -175,8 +180,9 @@ impl LocalLog {
     }
 }
 
-/// Whether a leader reports that this member has lost log entries.
-async fn is_log_outdated(cx: &Context, options: &Options) -> bool {
+/// This member's log and the addresses of the other members. `None` if Raft has stopped, which
+/// `Running::ended` reports.
+pub(super) async fn local_log(cx: &Context, options: &Options) -> Option<(LocalLog, Vec<String>)> {
     let (id, cluster) = (cx.consensus.id(), cx.consensus.state().cluster());
     let read = cx.consensus.raft().with_raft_state(move |state| {
         let vote = state.vote_ref().leader_id;
@@ -191,16 +197,21 @@ async fn is_log_outdated(cx: &Context, options: &Options) -> bool {
         let others: Vec<String> = others.map(|(_, node)| node.addr.clone()).collect();
         (found, others)
     });
-    // `Running::ended` reports a stopped Raft node.
-    let Ok((found, mut others)) = read.await else {
-        return false;
-    };
+    let (found, mut others) = read.await.ok()?;
     // The others may have moved since this copy of the data was made.
     for (other, address) in &options.bootstrap {
         if *other != id && !others.contains(address) {
             others.push(address.clone());
         }
     }
+    Some((found, others))
+}
+
+/// Whether a leader reports that this member has lost log entries.
+async fn is_log_outdated(cx: &Context, options: &Options) -> bool {
+    let Some((found, others)) = local_log(cx, options).await else {
+        return false;
+    };
     let requested = others.iter().map(|address| get_cluster(cx, address));
     let mut answers: FuturesUnordered<_> = requested.collect();
     while let Some(answer) = answers.next().await {
@@ -287,7 +298,7 @@ async fn get_cluster(cx: &Context, address: &str) -> Result<pb::Cluster, Status>
 }
 
 /// The leader's view, confirmed by a quorum.
-async fn confirmed(cx: &Context, addresses: &[&str]) -> Result<pb::Cluster, Status> {
+pub(super) async fn confirmed(cx: &Context, addresses: &[&str]) -> Result<pb::Cluster, Status> {
     let mut last = no_leader();
     for address in addresses {
         let reported = match get_cluster(cx, address).await {
@@ -343,8 +354,16 @@ pub(crate) async fn join_cluster(
     advertise: String,
     log: LogStore,
     admission: watch::Sender<Admission>,
+    recovery: Option<Recovery>,
 ) {
-    if admit(&cx, &options, log, &admission).await {
+    let takes_part = match recovery {
+        None => admit(&cx, &options, log, &admission).await,
+        Some(recovery) => rejoin(&cx, &options, log, &admission, recovery)
+            .await
+            .map_err(|why| admission.send_replace(Admission::Refused(why)))
+            .is_ok(),
+    };
+    if takes_part {
         form_cluster(cx, options, advertise).await;
     }
 }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use ashlar_platform::grpc::{GuardLayer, Incoming};
 use ashlar_platform::level;
+use ashlar_platform::os::clock as monotonic;
 use ashlar_proto::rpc::metadata::metadata_server::MetadataServer;
 use ashlar_proto::rpc::raft::raft_server::RaftServer as RaftService;
 use futures::future::BoxFuture;
@@ -19,11 +20,14 @@ use tokio::task::JoinHandle;
 use tonic::transport::Server;
 
 use super::bootstrap::{self, join_cluster};
+use super::data_directory::{self, DataDirectory};
 use super::member::Member;
 use super::metrics::report_health;
+use super::monitor;
 use super::options::Options;
 use super::role_tracker::follow_role;
 use crate::backup;
+use crate::clock::{Timekeeper, wall_ms};
 use crate::consensus::peers::{MESSAGE_BYTES_MAX, Peers};
 use crate::consensus::role::Role;
 use crate::consensus::{Consensus, Startup};
@@ -31,14 +35,13 @@ use crate::context::Context;
 use crate::leader::ticket_issuer::TicketIssuer;
 use crate::raft::codec::VALUE_BYTES_MAX;
 use crate::raft::config::raft_config;
-use crate::raft::log_store::LogStore;
+use crate::raft::elections;
 use crate::raft::network::NetworkFactory;
 use crate::raft::server::{Admission, RaftServer};
-use crate::raft::sled_engine::SledEngine;
-use crate::raft::snapshot_file::SnapshotDirectory;
 use crate::raft::state_machine::StateMachine;
 use crate::raft::timers::{self, Contact};
 use crate::raft::types::Raft;
+use crate::raft::vitals::{STALL, Vitals};
 use crate::reconcilers::cluster::{
     feature_level, io_history, joint_consensus, member_addresses, metadata_backup, node_gc,
     ticket_keys,
@@ -81,7 +84,7 @@ pub enum StartError {
     Ended(String),
 }
 
-fn io_error(what: impl Into<String>) -> impl FnOnce(io::Error) -> StartError {
+pub(super) fn io_error(what: impl Into<String>) -> impl FnOnce(io::Error) -> StartError {
     let what = what.into();
     move |source| StartError::Io { what, source }
 }
@@ -115,37 +118,40 @@ impl Running {
         level::check_directory(data).map_err(io_error(data.display().to_string()))?;
         check_identity(&options)?;
         let log = data.join("log");
-        let engine = SledEngine::open(&log).map_err(io_error(format!(
-            "cannot open the log in {} (if the disk is full, free some space; if the log is \
-             corrupt, remove this member, and add one with an empty directory under a new id)",
-            log.display()
-        )))?;
-        let store =
-            LogStore::new(Arc::new(engine)).map_err(io_error("cannot start the log's thread"))?;
+        let vitals = Arc::new(Vitals::default());
+        let DataDirectory {
+            log: store,
+            snapshots: directory,
+            record,
+        } = data_directory::open(&options, &vitals)?;
+        let is_recovering = record.recovery.is_some();
+        let timekeeper = Timekeeper::new(monotonic::now(), wall_ms().max(record.unix_ms));
+        timekeeper.publish();
         let snapshots = data.join("snapshots");
-        let directory = SnapshotDirectory::open(&snapshots)
-            .map_err(io_error(snapshots.display().to_string()))?;
         let machine = StateMachine::open(directory.clone())
             .map_err(io_error(snapshots.display().to_string()))?;
         let shared = machine.shared();
         let in_log = || io_error(log.display().to_string());
-        let why_not = bootstrap::startup_refusal(&options, &store, machine.has_snapshot());
+        let why_not =
+            bootstrap::startup_refusal(&options, &store, machine.has_snapshot(), is_recovering);
         if let Some(why) = why_not.map_err(in_log())? {
             return Err(StartError::Refused(why));
         }
         let startup = Startup {
             to_recover: options.to_recover,
-            had_empty_log: !store.has_decisions().map_err(in_log())?,
+            had_empty_log: !is_recovering && !store.has_decisions().map_err(in_log())?,
         };
         let (admission, admission_receiver) = watch::channel(Admission::Asking);
         let listener = TcpListener::bind(options.listen)
             .await
             .map_err(io_error(format!("cannot listen on {}", options.listen)))?;
         let address = listener.local_addr().map_err(io_error("listener"))?;
-        let config =
+        let mut config =
             raft_config(options.tuning).map_err(|e| StartError::Configuration(e.to_string()))?;
+        Arc::make_mut(&mut config).enable_elect = !is_recovering;
         let network = NetworkFactory::new(shared.clone(), options.tls.clone())
-            .with_configured_addresses(options.bootstrap.clone());
+            .with_configured_addresses(options.bootstrap.clone())
+            .with_vitals(vitals.clone());
         let raft = Raft::new(options.id, config, network, store.clone(), machine)
             .await
             .map_err(|e| StartError::Raft(e.to_string()))?;
@@ -157,7 +163,8 @@ impl Running {
             shared.clone(),
             role_receiver,
             startup,
-        );
+        )
+        .with_vitals(vitals.clone());
         let cx = Context::new(
             consensus,
             Peers::new(options.tls.clone()),
@@ -176,7 +183,8 @@ impl Running {
             directory,
             admission_receiver.clone(),
             contact.clone(),
-        );
+        )
+        .with_vitals(vitals.clone());
         let server = serve(listener, cx.clone(), raft_server);
         let advertise = options
             .advertise
@@ -184,6 +192,14 @@ impl Running {
             .unwrap_or_else(|| address.to_string());
         // Boxed, so that tokio's task code is compiled once.
         let tasks: Vec<BoxFuture<'static, ()>> = vec![
+            Box::pin(elections::pace_candidacy(raft.clone(), vitals.clone())),
+            Box::pin(elections::release_followers(raft.clone(), vitals)),
+            Box::pin(monitor::watch_disk(
+                cx.clone(),
+                store.clone(),
+                options.data.clone(),
+            )),
+            Box::pin(monitor::watch_members(cx.clone(), timekeeper)),
             Box::pin(timers::run(options.id, raft, contact.clone())),
             Box::pin(follow_role(cx.clone(), role.clone(), contact)),
             Box::pin(joint_consensus::run(cx.clone())),
@@ -200,7 +216,7 @@ impl Running {
             Box::pin(evict::run(cx.clone(), options.replace_after)),
             Box::pin(scrub::run(cx.clone(), options.scrub_interval)),
             Box::pin(snapshot_gc::run(cx.clone())),
-            Box::pin(trash::run(cx.clone())),
+            Box::pin(trash::run(cx.clone(), Some(options.data.clone()))),
             Box::pin(io_history::run(cx.clone())),
             Box::pin(ticket_keys::run(cx.clone())),
             Box::pin(schedule::run(cx.clone())),
@@ -217,6 +233,7 @@ impl Running {
                 advertise,
                 store,
                 admission,
+                record.recovery,
             )),
         ];
         let tasks = tasks.into_iter().map(tokio::spawn).collect();
@@ -267,8 +284,11 @@ impl Running {
         for task in &self.tasks {
             task.abort();
         }
-        if let Err(error) = self.member.context.consensus.raft().shutdown().await {
-            tracing::error!(%error, "raft did not stop cleanly");
+        let shutdown = self.member.context.consensus.raft().shutdown();
+        match tokio::time::timeout(STALL, shutdown).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::error!(%error, "raft did not stop cleanly"),
+            Err(_) => tracing::error!("raft did not stop in time; check this member's disk"),
         }
         if tokio::time::timeout(STOP_DEADLINE, &mut self.server)
             .await

@@ -2,12 +2,15 @@
 
 mod bootstrap;
 mod dashboard;
+mod data_directory;
 #[cfg(feature = "fuzzing")]
 pub mod fuzz;
 mod lifecycle;
 mod member;
 mod metrics;
+mod monitor;
 mod options;
+mod rejoin;
 mod role_tracker;
 #[cfg(test)]
 mod tests;

@@ -75,7 +75,14 @@ pub(crate) async fn follow_role(
 fn current_role(cx: &Context, contact: &Contact) -> Role {
     let metrics = cx.consensus.raft().server_metrics();
     let metrics = metrics.borrow_watched();
-    let leader = metrics.current_leader.and_then(|id| {
+    // openraft's metrics stand still while it writes a vote, which on a hung disk is for ever.
+    let vitals = cx.consensus.vitals();
+    let saving_since = vitals.voting.borrow().saving_since;
+    let leader = match saving_since.is_some_and(|since| since.elapsed() > OUT_OF_TOUCH) {
+        true => vitals.heard_leader(),
+        false => metrics.current_leader,
+    };
+    let leader = leader.and_then(|id| {
         let address = metrics.membership_config.get_node(&id)?.addr.clone();
         Some((id, address))
     });

@@ -13,7 +13,7 @@ async fn start_empty(cluster: &mut Cluster, i: u64) -> TempDir {
 }
 
 /// Why a member does not take part.
-async fn refusal(cluster: &Cluster, i: u64) -> String {
+pub(super) async fn refusal(cluster: &Cluster, i: u64) -> String {
     let refused = cluster.members[&i].ended();
     let refused = tokio::time::timeout(PATIENCE, refused).await;
     refused.expect("it takes part").to_string()
@@ -109,7 +109,7 @@ async fn the_first_pool_waits_for_the_last_member_which_may_come_late() {
 }
 
 /// Ends a member and waits until its threads are done with its directory.
-async fn end(cluster: &mut Cluster, i: u64) -> PathBuf {
+pub(super) async fn end(cluster: &mut Cluster, i: u64) -> PathBuf {
     cluster.kill(i).await;
     let data = cluster.directory.path().join(i.to_string());
     let database = std::fs::File::open(data.join("log/db")).unwrap();
@@ -117,7 +117,7 @@ async fn end(cluster: &mut Cluster, i: u64) -> PathBuf {
     data
 }
 
-fn copy(from: &Path, to: &Path) {
+pub(super) fn copy(from: &Path, to: &Path) {
     let mut copy = std::process::Command::new("cp");
     let copied = copy.arg("-r").args([from, to]).status().unwrap();
     assert!(copied.success());

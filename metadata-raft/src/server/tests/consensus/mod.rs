@@ -1,6 +1,8 @@
-//! Bootstrap, membership, routing and stored state.
+//! Bootstrap, membership, routing stored state and faults.
 
 pub(super) mod bootstrap;
+pub(super) mod damage;
+pub(super) mod faults;
 pub(super) mod golden;
 pub(super) mod members;
 pub(super) mod quiescence;
