@@ -26,6 +26,78 @@ groups:
             A metadata member is unreachable or has no leader
           description: >-
             The cluster works while it has quorum. `ashlar cluster status` names the member.
+      - alert: AshlarMetadataDiskStalled
+        expr: >-
+          max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarMetadataDiskStalled"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarMetadataDiskStalled.md"
+          summary: >-
+            The disk of a metadata member hangs or fails
+          description: >-
+            The member stores no commands, so the cluster tolerates one failure less.
+            `ashlar cluster status` names the member.
+      - alert: AshlarMetadataDiskFull
+        expr: >-
+          max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarMetadataDiskFull"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarMetadataDiskFull.md"
+          summary: >-
+            The file system of a metadata member is nearly full
+          description: >-
+            A member exits when it cannot write its log.
+            `ashlar cluster status` names the member.
+      - alert: AshlarMetadataMemberRecovering
+        expr: >-
+          max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarMetadataMemberRecovering"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarMetadataMemberRecovering.md"
+          summary: >-
+            A metadata member has lost data and has not recovered yet
+          description: >-
+            It does not vote until it has copied the log from the leader.
+            `ashlar cluster status` names the member.
+      - alert: AshlarMetadataPartition
+        expr: >-
+          max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarMetadataPartition"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarMetadataPartition.md"
+          summary: >-
+            Running metadata members cannot reach each other
+          description: >-
+            The next failure of a member may cost the quorum.
+            `ashlar cluster status` names the member.
+      - alert: AshlarClockSkew
+        expr: >-
+          max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarClockSkew"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarClockSkew.md"
+          summary: >-
+            The clock of a metadata member is wrong
+          description: >-
+            The cluster uses the time of the other members. The member may reject valid certificates.
+            `ashlar cluster status` names the member.
+      - alert: AshlarMetadataDiskSlow
+        expr: >-
+          max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarMetadataDiskSlow"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarMetadataDiskSlow.md"
+          summary: >-
+            The disk of a metadata member syncs slowly
+          description: >-
+            Provisioning, attaching and failovers are delayed if a majority is slow.
+            `ashlar cluster status` names the member.
       - alert: AshlarCertificateExpires
         expr: >-
           min by (pod) (ashlar_certificate_remaining_seconds{namespace="{{ .Release.Namespace }}"}) < 14 * 24 * 3600

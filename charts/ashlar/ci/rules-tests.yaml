@@ -12,6 +12,12 @@ tests:
       - { series: 'ashlar_metadata_knows_leader{namespace="ashlar-system",pod="m3"}', values: 1x149 }
       - { series: 'ashlar_metadata_knows_leader{namespace="ashlar-system",pod="m4"}', values: 1x149 }
       - { series: 'ashlar_metadata_knows_leader{namespace="ashlar-system",pod="m5"}', values: 1x59 0x89 }
+      - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarMetadataDiskStalled"}', values: 0x59 1x89 }
+      - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarMetadataDiskFull"}', values: 0x59 1x89 }
+      - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarMetadataMemberRecovering"}', values: 0x59 1x89 }
+      - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarMetadataPartition"}', values: 0x59 1x89 }
+      - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarClockSkew"}', values: 0x59 1x89 }
+      - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarMetadataDiskSlow"}', values: 0x59 1x89 }
       - { series: 'ashlar_certificate_remaining_seconds{namespace="ashlar-system",pod="m1"}', values: 1300000x59 1200000x89 }
       - { series: 'ashlar_metadata_volumes{namespace="ashlar-system",pod="m1",health="waiting"}', values: 0x59 1x89 }
       - { series: 'ashlar_metadata_volumes{namespace="ashlar-system",pod="m1",health="degraded"}', values: 0x59 1x89 }
@@ -66,6 +72,12 @@ tests:
         exp_samples:
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarNoMetadataLeader",severity="critical"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarMetadataMemberDown",severity="warning"}' }
+          - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarMetadataDiskStalled",severity="critical"}' }
+          - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarMetadataDiskFull",severity="critical"}' }
+          - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarMetadataMemberRecovering",severity="warning"}' }
+          - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarMetadataPartition",severity="warning"}' }
+          - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarClockSkew",severity="warning"}' }
+          - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarMetadataDiskSlow",severity="warning"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarCertificateExpires",severity="warning",pod="m1"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarVolumeWaits",severity="critical",namespace="ashlar-system",pod="m1",health="waiting"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarVolumeUnavailable",severity="critical"}' }
