@@ -161,6 +161,10 @@ impl Consensus {
     pub async fn propose(&self, command: Command) -> Result<Answer, Fault> {
         self.check_may_propose(&command.operation)?;
         check_length(&command)?;
+        // If commits take longer than the timeout, only this lets a retry succeed.
+        if let Some(answer) = self.shared.state().remembered_answer(&command) {
+            return Ok(answer);
+        }
         self.shared.announce(&command.operation);
         let proposal = Proposal::begin();
         // Boxed, so that openraft's large future is not part of every caller's.

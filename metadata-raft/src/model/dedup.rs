@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use super::command::{Answer, RequestKey};
+use super::State;
+use super::command::{Answer, Command, RequestKey};
 
 /// Most answers remembered.
 const ANSWERS_MAX: usize = 8192;
@@ -69,6 +70,14 @@ impl RecentAnswers {
     /// Whether none is kept.
     pub fn is_empty(&self) -> bool {
         self.order.is_empty()
+    }
+}
+
+impl State {
+    /// The answer that applying `command` would repeat, if an earlier attempt was applied.
+    pub(crate) fn remembered_answer(&self, command: &Command) -> Option<Answer> {
+        let known = self.answers.get(&command.request)?;
+        (known.kind == command.operation.kind()).then(|| known.answer.clone())
     }
 }
 

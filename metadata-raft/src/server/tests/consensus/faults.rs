@@ -72,6 +72,14 @@ async fn members_with_slow_disks_elect_a_leader_and_commit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_commit_that_outlasts_the_timeout_succeeds_on_retry() {
+    let cluster = Cluster::start(1).await;
+    cluster.populate().await;
+    cluster.inject(1, |faults| faults.sync_delay = Duration::from_secs(3));
+    cluster.commit_through(1, "v").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_with_a_hung_disk_is_named_and_replaced_and_still_forwards() {
     let cluster = Cluster::start(3).await;
     cluster.populate().await;
