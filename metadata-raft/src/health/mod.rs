@@ -45,6 +45,7 @@ pub fn conditions(view: &View<'_>) -> Vec<Alert> {
         board: &IoStats::default(),
         members: &[],
         member_silence: &BTreeMap::new(),
+        member_findings: &[],
         in_touch: true,
         repairs: &pb::Repairs::default(),
         certificate_remaining: None,
@@ -63,6 +64,7 @@ pub(crate) fn awaits_reports(cx: &Context) -> bool {
 pub(crate) fn cluster_health(cx: &Context) -> HealthReport {
     let members = cx.consensus.cluster().members;
     let silence = cx.consensus.member_silence();
+    let findings = members::findings(&cx.consensus);
     let in_touch = cx.consensus.role().in_touch;
     let repairs = cx.leader.relocations.last();
     cx.with_view(|_, view| {
@@ -72,6 +74,7 @@ pub(crate) fn cluster_health(cx: &Context) -> HealthReport {
             board: &board,
             members: &members,
             member_silence: &silence,
+            member_findings: &findings,
             in_touch,
             repairs: &repairs,
             certificate_remaining: identity::remaining(),

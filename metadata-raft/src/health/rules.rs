@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use super::members;
 use crate::dashboard::view::ClusterHealth::{self, Degraded, Impaired, Ok};
 
 /// A kind of condition.
@@ -285,7 +286,12 @@ pub const ALL: &[&Rule] = &[
     &DISK_FAILED,
     &POOL_FULL,
     &MIRROR_SPLIT,
+    &members::DISK_STALLED,
+    &members::DISK_FULL,
     &MEMBER_DOWN,
+    &members::RECOVERING,
+    &members::PARTITION,
+    &members::CLOCK_SKEW,
     &NODE_SILENT,
     &DISK_DOWN,
     &DISK_UNREACHABLE,
@@ -299,6 +305,7 @@ pub const ALL: &[&Rule] = &[
     &UNPLACED,
     &DISK_FULL,
     &SLOW,
+    &members::DISK_SLOW,
     &BAD_BLOCKS,
     &CERTIFICATE,
 ];

@@ -157,6 +157,7 @@ impl World {
             board: &IoStats::default(),
             members: &members,
             member_silence: &self.member_silence,
+            member_findings: &[],
             in_touch: self.in_touch,
             repairs: &self.repairs,
             certificate_remaining: None,

@@ -118,7 +118,10 @@ async fn a_full_disk_and_a_wrong_clock_are_named_and_lose_the_leadership() {
     })
     .await;
     cluster.reported(sound, &members::DISK_FULL, full).await;
-    cluster.reported(sound, &members::CLOCK_SKEW, ahead).await;
+    let report = crate::health::cluster_health(&cluster.members[&sound].member.context);
+    for rule in [&members::DISK_FULL, &members::CLOCK_SKEW] {
+        assert!(report.alerts.iter().any(|alert| alert.name == rule.name));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
