@@ -265,6 +265,12 @@ impl LogEngine for SledEngine {
 mod tests {
     use super::*;
 
+    /// sled's threads may hold the lock for a moment after the engine is dropped.
+    fn reopen(directory: &Path) -> SledEngine {
+        File::open(directory.join("db")).unwrap().lock().unwrap();
+        SledEngine::open(directory).unwrap()
+    }
+
     #[test]
     fn the_file_does_not_grow_with_every_entry() {
         let directory = tempfile::tempdir().unwrap();
@@ -287,7 +293,7 @@ mod tests {
         // Whatever is behind the last entry, sled finds it.
         drop(engine);
         for opened in 0..3 {
-            let engine = SledEngine::open(directory.path()).unwrap();
+            let engine = reopen(directory.path());
             let entries = engine.read(0..u64::MAX).unwrap();
             assert_eq!(entries.len(), 100 + opened);
             let next = (100 + opened as u64, vec![8; 500]);
@@ -305,7 +311,7 @@ mod tests {
         drop(engine);
         let cut_off = directory.path().join("snap.00000000FFFFFFFF.generating");
         fs::write(cut_off, "").unwrap();
-        let engine = SledEngine::open(directory.path()).unwrap();
+        let engine = reopen(directory.path());
         assert_eq!(engine.read(0..9).unwrap().len(), 1);
     }
 
@@ -327,7 +333,7 @@ mod tests {
             assert_eq!(*engine.large.durable.lock().unwrap(), files());
         }
         drop(engine);
-        let engine = SledEngine::open(directory.path()).unwrap();
+        let engine = reopen(directory.path());
         assert_eq!(engine.read(0..9).unwrap().len(), 3);
     }
 }
