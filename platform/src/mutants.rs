@@ -80,6 +80,7 @@ planted_bugs! {
     FlushWithoutSync, "R5", "A flush is answered without a sync of the disk.";
     TrimsIgnored, "R9", "A trim is answered, and nothing is done.";
     TombstonesForgotten, "R9", "Tombstones are forgotten whatever the watermark.";
+    TableKeepsRemoved, "R7", "A tombstone that a rebuild removed stays in the tombstone table.";
     TailBeforeHomes, "R5", "The log is reused before what it held is durable at home.";
     MergeKeepsOlder, "S7", "Where two layers become one, the lower version of a block wins.";
     UnreadableIsCorrupt, "R8", "A location that fails three reads is overwritten as corrupt, whatever the error.";

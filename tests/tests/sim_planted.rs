@@ -93,6 +93,7 @@ const ELSEWHERE: &[(&str, &[PlantedBug])] = &[
         "storage-daemon/tests/store/planted.rs",
         &[
             AnswerBeforeLog,
+            TableKeepsRemoved,
             TailBeforeHomes,
             PullUndoesNewer,
             UnreadableIsCorrupt,

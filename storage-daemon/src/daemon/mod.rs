@@ -36,7 +36,7 @@ use crate::disk_thread::{
 };
 use crate::engine::{AdminReply, AdminRequest, EngineStatus, Trust};
 use crate::error::{DiskError, IdentityError};
-use crate::format::FORMAT_2_LEVEL;
+use crate::format::{FORMAT_2_LEVEL, FORMAT_3_LEVEL};
 use crate::store::StoreConfig;
 
 pub use labels::LabelChange;
@@ -534,11 +534,10 @@ impl Daemon {
             report.incarnation = identity.incarnation.0;
         }
         // The level is durable in the data directory by now, so an older release refuses to start.
-        let may_migrate = self.level.load(Ordering::Relaxed) >= FORMAT_2_LEVEL;
-        let request = if may_migrate {
-            AdminRequest::AllowFormat2
-        } else {
-            AdminRequest::Status
+        let request = match self.level.load(Ordering::Relaxed) {
+            FORMAT_3_LEVEL.. => AdminRequest::AllowFormat3,
+            FORMAT_2_LEVEL.. => AdminRequest::AllowFormat2,
+            _ => AdminRequest::Status,
         };
         match handle.admin_within(patience, request).await {
             Ok(AdminReply::Status(status)) => report.status = *status,

@@ -29,6 +29,10 @@ impl<S: ChunkStore> DiskEngine<S> {
                 self.store.allow_format_2();
                 self.on_admin(now, tag, AdminRequest::Status, out);
             }
+            AdminRequest::AllowFormat3 => {
+                self.store.allow_format_3();
+                self.on_admin(now, tag, AdminRequest::Status, out);
+            }
             AdminRequest::ListReplicas => {
                 self.ask(now, Work::List { tag }, StoreRequest::ListReplicas, out);
             }

@@ -164,6 +164,8 @@ pub enum AdminRequest {
     ListReplicas,
     /// Lets the disk migrate to format 2, and is answered like `Status`.
     AllowFormat2,
+    /// The same for format 3.
+    AllowFormat3,
     /// Remove a replica, unless its fence is above `epoch`.
     DropReplica {
         /// The volume.

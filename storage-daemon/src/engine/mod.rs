@@ -75,6 +75,8 @@ pub trait ChunkStore {
     }
     /// See `Store::allow_format_2`.
     fn allow_format_2(&mut self) {}
+    /// See `Store::allow_format_3`.
+    fn allow_format_3(&mut self) {}
 }
 
 /// Where an engine is in its life. Opening -> Serving -> Stopping -> Stopped; any -> Failed.

@@ -55,6 +55,9 @@ pub enum RecordKind {
     /// Tombstones over whole chunks (format 2). Bit `i` stands for the record's chunk plus `i`,
     /// at the record's sequence plus `i`.
     TrimChunks(u64),
+    /// Removes the tombstone table's tombstones from the range (format 3). Bit `i` stands for the
+    /// record's chunk plus `i`. The version is zero.
+    Uncover(u64),
 }
 
 /// One record of a batch.
@@ -84,14 +87,14 @@ impl Record {
                 | RecordKind::Bad
                 | RecordKind::BadUnversioned => 0,
                 RecordKind::Watermark { .. } => 32,
-                RecordKind::TrimChunks(_) => 8,
+                RecordKind::TrimChunks(_) | RecordKind::Uncover(_) => 8,
             }
     }
 
-    /// The ranges that it covers, each with its version. Only a chunk trim has more than one.
+    /// The ranges that it covers, each with its version. Only a bitmap of chunks gives several.
     pub fn ranges(&self) -> impl Iterator<Item = (BlockRange, Version)> {
         let chunks = match self.kind {
-            RecordKind::TrimChunks(chunks) => chunks,
+            RecordKind::TrimChunks(chunks) | RecordKind::Uncover(chunks) => chunks,
             _ => 1,
         };
         bits(chunks).map(|i| {
@@ -153,7 +156,7 @@ pub fn header_blocks_for(record_bytes: usize) -> usize {
     (LOG_HEADER_BYTES + record_bytes).div_ceil(BLOCK_SIZE)
 }
 
-fn put_record(b: &mut [u8], at: usize, record: &Record) -> usize {
+pub(super) fn put_record(b: &mut [u8], at: usize, record: &Record) -> usize {
     b[at] = match record.kind {
         RecordKind::Data(_) => 1,
         RecordKind::Redirect { .. } => 2,
@@ -163,6 +166,7 @@ fn put_record(b: &mut [u8], at: usize, record: &Record) -> usize {
         RecordKind::Bad => 6,
         RecordKind::BadUnversioned => 7,
         RecordKind::TrimChunks(_) => 8,
+        RecordKind::Uncover(_) => 9,
     };
     put(b, at + 2, &record.range.count.to_le_bytes());
     put(b, at + 4, &record.range.first.to_le_bytes());
@@ -198,7 +202,7 @@ fn put_record(b: &mut [u8], at: usize, record: &Record) -> usize {
             put_version(b, at + 16, *highest);
             at += 32;
         }
-        RecordKind::TrimChunks(chunks) => {
+        RecordKind::TrimChunks(chunks) | RecordKind::Uncover(chunks) => {
             put(b, at, &chunks.to_le_bytes());
             at += 8;
         }
@@ -251,7 +255,7 @@ pub fn peek_header_blocks(b: &[u8], salt: u32) -> Option<usize> {
     plausible.then_some(n)
 }
 
-fn take_record(b: &[u8], at: &mut usize) -> Result<Record, FormatError> {
+pub(super) fn take_record(b: &[u8], at: &mut usize) -> Result<Record, FormatError> {
     let short = FormatError::Bounds("record");
     let e = b.get(*at..*at + ENTRY_BYTES).ok_or(short)?;
     let (count, first) = (u16_at(e, 2), u16_at(e, 4));
@@ -299,16 +303,21 @@ fn take_record(b: &[u8], at: &mut usize) -> Result<Record, FormatError> {
         }
         6 => RecordKind::Bad,
         7 => RecordKind::BadUnversioned,
-        8 => {
+        kind @ (8 | 9) => {
             let chunks = u64_at(words(8)?, 0);
             let fits = |last: u32| {
                 range.chunk.0.checked_add(last).is_some()
                     && u64_at(e, 32).checked_add(last.into()).is_some()
             };
-            if u32::from(count) != BLOCKS_PER_CHUNK || !chunks.checked_ilog2().is_some_and(fits) {
+            let may_be_partial = kind == 9 && chunks == 1;
+            let is_valid = may_be_partial || u32::from(count) == BLOCKS_PER_CHUNK;
+            if !is_valid || !chunks.checked_ilog2().is_some_and(fits) {
                 return Err(FormatError::Bounds("trimmed chunks"));
             }
-            RecordKind::TrimChunks(chunks)
+            match kind {
+                8 => RecordKind::TrimChunks(chunks),
+                _ => RecordKind::Uncover(chunks),
+            }
         }
         _ => return Err(FormatError::Bounds("record kind")),
     };

@@ -21,6 +21,7 @@ mod page;
 mod reader;
 mod slot;
 mod superblock;
+mod tombstones;
 mod upgrade;
 
 pub use body::{
@@ -42,7 +43,10 @@ pub use pack::{PackSector, PackedBlock, Sector};
 pub use page::{PAGE_SECTOR_BYTES, PageBlock, PageSector, PageState, StoredState};
 pub use slot::{Link, ReplicaHeader, SLOT_BYTES};
 pub use superblock::{Geometry, SUPERBLOCK_OFFSETS, Superblock};
-pub use upgrade::{FORMAT_2, FORMAT_2_LEVEL, FORMAT_VERSION, check_version};
+pub(crate) use tombstones::TABLE_BLOCK_RECORDS;
+pub use tombstones::{TABLE_HEADER_BYTES, TableReader, TableRoot, encode_table_block};
+pub use upgrade::{FORMAT_2, FORMAT_2_LEVEL, FORMAT_3, FORMAT_VERSION, check_version};
+pub(crate) use upgrade::{FORMAT_3_LEVEL, Format};
 
 use ashlar_proto::ids::DiskId;
 

@@ -9,10 +9,9 @@ use ashlar_proto::ids::{BLOCK_SIZE, ClusterId, DiskId, Incarnation, PAGE_SIZE};
 
 use super::page::PAGE_SECTOR_BYTES;
 use super::slot::SLOT_BYTES;
-use super::upgrade::{FORMAT_2, check_version};
 use super::{
-    CheckpointRoot, FormatError, SECTOR, array_at, checksum_with_hole, counter_at, put, u16_at,
-    u32_at, u64_at,
+    CheckpointRoot, Format, FormatError, SECTOR, TableRoot, array_at, checksum_with_hole,
+    counter_at, put, u16_at, u32_at, u64_at,
 };
 
 const MAGIC: &[u8; 8] = b"ASHLARSB";
@@ -169,10 +168,12 @@ pub struct Superblock {
     pub next_replica: u64,
     /// Where things are.
     pub geometry: Geometry,
-    /// The disk format: 1 or 2.
+    /// The disk format: 1, 2 or 3.
     pub format: u16,
     /// The index checkpoint, if there is a complete one (format 2).
     pub checkpoint: Option<CheckpointRoot>,
+    /// The tombstone table, if any tombstone is stored (format 3).
+    pub tombstones: Option<TableRoot>,
 }
 
 /// Incarnations begin at a random number and grow by one with every power cut: none gets here.
@@ -199,6 +200,12 @@ fn checkpoint_root(b: &[u8]) -> Option<CheckpointRoot> {
     let page_high_water = u32_at(b, 128);
     (root.intent_frames < root.frames && root.first_page.max(root.frames) < page_high_water)
         .then_some(root)
+}
+
+/// An implausible root is kept, because nothing can replace the table. Reading it fails.
+fn table_root(b: &[u8]) -> Option<TableRoot> {
+    let (first_page, blocks) = (u32_at(b, 212), u32_at(b, 216));
+    (blocks > 0).then(|| TableRoot::new(first_page, blocks, u32_at(b, 220), u64_at(b, 224)))
 }
 
 impl Superblock {
@@ -232,7 +239,7 @@ impl Superblock {
         put(&mut b, 168, &self.geometry.log_bytes.to_le_bytes());
         put(&mut b, 176, &self.geometry.pages_offset.to_le_bytes());
         put(&mut b, 184, &self.geometry.page_count.to_le_bytes());
-        if self.format == FORMAT_2 {
+        if Format(self.format).has_segments() {
             put(&mut b, 188, &self.geometry.base_page_count.to_le_bytes());
         }
         if let Some(root) = self.checkpoint {
@@ -241,6 +248,12 @@ impl Superblock {
             put(&mut b, 200, &root.intent_frames.to_le_bytes());
             put(&mut b, 204, &root.image_frames.to_le_bytes());
             put(&mut b, 208, &root.checksum.to_le_bytes());
+        }
+        if let Some(root) = self.tombstones {
+            put(&mut b, 212, &root.first_page.to_le_bytes());
+            put(&mut b, 216, &root.blocks.to_le_bytes());
+            put(&mut b, 220, &root.checksum.to_le_bytes());
+            put(&mut b, 224, &root.wal_sequence.to_le_bytes());
         }
         let checksum = checksum_with_hole(&b, CHECKSUM_AT);
         put(&mut b, CHECKSUM_AT, &checksum.to_le_bytes());
@@ -256,9 +269,9 @@ impl Superblock {
         if checksum_with_hole(b, CHECKSUM_AT) != u32_at(b, CHECKSUM_AT) {
             return Err(FormatError::Checksum);
         }
-        let format = u16_at(b, 8);
-        if format != FORMAT_2 {
-            check_version(format)?;
+        let format = Format(u16_at(b, 8));
+        if !format.is_supported() {
+            return Err(FormatError::Version(format.0));
         }
         let geometry = Geometry {
             size_bytes: u64_at(b, 72),
@@ -269,7 +282,7 @@ impl Superblock {
             log_bytes: u64_at(b, 168),
             pages_offset: u64_at(b, 176),
             page_count: u32_at(b, 184),
-            base_page_count: u32_at(b, if format == FORMAT_2 { 188 } else { 184 }),
+            base_page_count: u32_at(b, if format.has_segments() { 188 } else { 184 }),
         };
         geometry.check()?;
         let superblock = Self {
@@ -287,8 +300,9 @@ impl Superblock {
             page_high_water: u32_at(b, 128),
             next_replica: counter_at(b, 136, "replica number")?,
             geometry,
-            format,
-            checkpoint: checkpoint_root(b).filter(|_| format == FORMAT_2),
+            format: format.0,
+            checkpoint: checkpoint_root(b).filter(|_| format.has_checkpoint()),
+            tombstones: table_root(b).filter(|_| format.has_tombstone_table()),
         };
         let tail_fits = superblock.tail_offset.is_multiple_of(BLOCK_SIZE as u64)
             && superblock.tail_offset <= geometry.log_bytes
@@ -319,6 +333,7 @@ pub(crate) fn example() -> Superblock {
         next_replica: 10,
         format: 1,
         checkpoint: None,
+        tombstones: None,
         geometry: Geometry::plan(64 << 20, Some(1 << 20), Some(4)).expect("large enough"),
     }
 }
@@ -371,6 +386,19 @@ mod tests {
         assert_eq!(&b[116..120], &[1, 0, 0, 0]);
         assert_eq!(&b[128..132], &[9, 0, 0, 0]);
         assert_eq!(&b[136..144], &[10, 0, 0, 0, 0, 0, 0, 0]);
+    }
+
+    #[test]
+    fn golden_bytes_of_format_3() {
+        let mut s = example();
+        (s.format, s.tombstones) = (3, Some(TableRoot::new(1, 2, 3, 4)));
+        let b = s.encode();
+        assert_eq!(&b[8..10], &[3, 0]);
+        assert_eq!(&b[212..225], &[1, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 4]);
+        assert_eq!(Superblock::decode(&b).unwrap(), s);
+        s.format = 4;
+        let newer = Superblock::decode(&s.encode());
+        assert_eq!(newer, Err(FormatError::Version(4)));
     }
 
     #[test]

@@ -57,6 +57,7 @@ impl Store {
             next_replica: 1,
             format: FORMAT_VERSION,
             checkpoint: None,
+            tombstones: None,
             geometry,
         };
         let block = block_of(&superblock.encode());

@@ -12,6 +12,7 @@
 //! | `replica_slots` | `ReplicaSlots` | Creates, fences, configures and drops replicas |
 //! | `writeback` | `WriteBack` | Moves blocks from the WAL to data pages |
 //! | `checkpoint` | `Checkpointer` | Persists the index for a fast open |
+//! | `tombstones` | `TombstoneTable` | Keeps tombstones outside the WAL |
 //! | `snapshots` | `Coalescer`, `Flattener` | Coalesces layers and flattens clones |
 //! | `space` | `Allocator`, `Reclaimer`, `HighWater`, `Discarder`, `Shedder`, `LayoutUpdater` | Manages free pages |
 //! | `contents` | `Contents`, `SectorLoader` | Block lookup, admission and record append |
@@ -47,6 +48,7 @@ mod snapshots;
 mod space;
 #[cfg(test)]
 mod tests;
+mod tombstones;
 mod updates;
 mod wal;
 mod writeback;
@@ -60,7 +62,7 @@ use ashlar_platform::invariant;
 use ashlar_proto::ids::{BLOCK_SIZE, BlockRange, PAGE_SIZE, VolumeId};
 use ashlar_proto::wire;
 
-use crate::format::{FORMAT_2, FORMAT_VERSION};
+use crate::format::{FORMAT_2, FORMAT_3};
 use checkpoint::Checkpointer;
 use contents::Contents;
 use contents::sector_loader::SectorLoader;
@@ -77,6 +79,7 @@ use space::high_water::HighWater;
 use space::layout::LayoutUpdater;
 use space::reclaim::Reclaimer;
 use space::shed::Shedder;
+use tombstones::TombstoneTable;
 use updates::queue::UpdateQueue;
 use updates::staging::Staging;
 use writeback::WriteBack;
@@ -152,10 +155,15 @@ impl Store {
     /// Lets the disk migrate to format 2 from the next `step` on. Releases below feature level 4
     /// cannot open it afterwards.
     pub fn allow_format_2(&mut self) {
-        self.layout.allow_format_2();
+        self.layout.allow_format(FORMAT_2);
     }
 
-    /// Tells the store the device's current size. A disk of format 2 grows to it.
+    /// The same for format 3 and feature level 5.
+    pub fn allow_format_3(&mut self) {
+        self.layout.allow_format(FORMAT_3);
+    }
+
+    /// Tells the store the device's current size. A disk of format 2 or later grows to it.
     pub fn set_disk_bytes(&mut self, disk_bytes: u64) {
         self.layout.set_disk_bytes(disk_bytes);
     }
@@ -226,6 +234,7 @@ impl Store {
             self.write_back.deadline(self.load(), &self.device),
             self.contents.wal.marker_deadline(),
             self.discarder.deadline(),
+            TombstoneTable::deadline(self.load(), &self.device, &self.contents),
             self.shedder
                 .deadline(self.load(), &self.contents)
                 .map(|at| at.max(self.device.now)),
@@ -272,9 +281,10 @@ impl Store {
 
     /// Counters and gauges.
     pub fn stats(&self) -> StoreStats {
+        let used = self.contents.allocator.used() - self.contents.table.uncounted_pages();
         StoreStats {
             capacity_bytes: u64::from(self.contents.allocator.page_count()) * PAGE_SIZE as u64,
-            used_bytes: u64::from(self.contents.allocator.used()) * PAGE_SIZE as u64,
+            used_bytes: u64::from(used) * PAGE_SIZE as u64,
             reserved_bytes: u64::from(self.contents.allocator.reserved()) * PAGE_SIZE as u64,
             log_bytes: self.contents.wal.bytes,
             log_used_bytes: self.contents.wal.used(),
@@ -283,11 +293,7 @@ impl Store {
             syncs: self.device.sync.count(),
             tombstones: self.contents.index.tombstones,
             queued_requests: (self.queue.len() + self.loader.parked()) as u64,
-            format: if self.contents.index.format_2 {
-                FORMAT_2
-            } else {
-                FORMAT_VERSION
-            },
+            format: self.contents.index.format.0,
             cache_hits: self.contents.cache.hits,
             cache_misses: self.contents.cache.misses,
             ..self.device.stats

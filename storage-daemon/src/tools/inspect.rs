@@ -71,6 +71,8 @@ pub struct SuperblockReport {
     pub format: u16,
     /// Frames of the index checkpoint; 0 without one.
     pub checkpoint_frames: u32,
+    /// 4 KiB blocks of the tombstone table; 0 without one.
+    pub tombstone_blocks: u32,
 }
 
 /// A replica.
@@ -244,6 +246,7 @@ fn describe(s: &Superblock) -> SuperblockReport {
         page_high_water: s.page_high_water,
         format: s.format,
         checkpoint_frames: s.checkpoint.map_or(0, |root| root.frames),
+        tombstone_blocks: s.tombstones.map_or(0, |root| root.blocks),
     }
 }
 
@@ -413,6 +416,7 @@ fn count_batch(
             RecordKind::Redirect { .. } => "redirect",
             RecordKind::Trim => "trim",
             RecordKind::TrimChunks(_) => "trim-chunks",
+            RecordKind::Uncover(_) => "uncover",
             RecordKind::Erase => "erase",
             RecordKind::Bad => "bad",
             RecordKind::BadUnversioned => "bad-unversioned",
@@ -525,6 +529,11 @@ impl fmt::Display for Report {
             f,
             "  superblock   generation {}, formatted with {} bytes",
             s.generation, s.formatted_bytes
+        )?;
+        writeln!(
+            f,
+            "  format       {}, with {} checkpoint frames and {} blocks of tombstones",
+            s.format, s.checkpoint_frames, s.tombstone_blocks
         )?;
         writeln!(
             f,

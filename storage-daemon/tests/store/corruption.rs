@@ -434,7 +434,7 @@ fn not_a_disk_of_ours_is_refused() {
     assert!(matches!(h(empty), Some(StoreError::NotFormatted(_))));
     let mut newer = filled();
     for at in [0, 64 << 10] {
-        newer.current[at + 8] = 3;
+        newer.current[at + 8] = 4;
         let sum = {
             let b = newer.current.bytes(at..at + 512);
             let c = crc32c::crc32c(&b[..12]);
@@ -443,7 +443,7 @@ fn not_a_disk_of_ours_is_refused() {
         };
         newer.current.write(at + 12, &sum.to_le_bytes());
     }
-    assert_eq!(h(newer), Some(StoreError::FormatVersion(3)));
+    assert_eq!(h(newer), Some(StoreError::FormatVersion(4)));
     let short = TestDisk::of_image(filled().current.bytes(0..1 << 20));
     assert!(matches!(h(short), Some(StoreError::Damaged(_))));
 }

@@ -183,11 +183,15 @@ fn disks_of_every_release_are_opened_and_show_what_was_on_them() {
 
 #[test]
 fn released_disks_survive_a_power_cut_at_every_io_of_their_migration_and_growth() {
-    for name in ["disk-closed", "disk-cut-off"] {
-        let file = std::fs::read(golden().join(format!("v0.1/{name}.zst"))).unwrap();
+    for (name, format) in [
+        ("v0.1/disk-closed", 1),
+        ("v0.1/disk-cut-off", 1),
+        ("format-2/disk-written-back", 2),
+    ] {
+        let file = std::fs::read(golden().join(format!("{name}.zst"))).unwrap();
         let mut disk = TestDisk::of_image(zstd::decode_all(&*file).unwrap());
         let old = disk.superblock();
-        assert_eq!(old.format, 1);
+        assert_eq!(old.format, format);
         disk.grow(2 * DISK_BYTES as usize);
         let mut h = Harness::start(disk, 1, 1);
         while h.advance() {
@@ -201,7 +205,7 @@ fn released_disks_survive_a_power_cut_at_every_io_of_their_migration_and_growth(
             }
         }
         let new = h.disk.superblock();
-        assert!(new.format == 2 && new.checkpoint.is_some());
+        assert!(new.format == 3 && new.checkpoint.is_some() && new.tombstones.is_some());
         assert!(new.geometry.page_count > 2 * old.geometry.page_count);
     }
 }
@@ -215,6 +219,13 @@ fn the_stored_checkpoint_of_format_2_is_valid() {
         report.sound() && report.checkpoint_pages > 0 && report.packed_pages > 0,
         "{report:?}"
     );
+}
+
+#[test]
+fn the_stored_tombstone_table_of_format_3_is_valid() {
+    let file = std::fs::read(golden().join("format-3/disk-written-back.zst")).unwrap();
+    let report = storage_daemon::check::check_image(&zstd::decode_all(&*file).unwrap()[..], true);
+    assert!(report.sound() && report.tombstone_pages > 0, "{report:?}");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use ashlar_platform::clock::Time;
 use ashlar_proto::ids::*;
 use ashlar_proto::layers::LayerList;
-use ashlar_proto::wire::{BlockState, WriteOutcome};
+use ashlar_proto::wire::BlockState;
 use storage_daemon::format::{ENTRY_BYTES, Geometry, peek_header_blocks, salt_of};
 use storage_daemon::store::*;
 
@@ -18,7 +18,11 @@ fn v(sequence: u64) -> Version {
 }
 
 fn fresh(size: u64, log: u64) -> (Harness, Geometry) {
-    let mut h = Harness::open(TestDisk::formatted(&options(size, log)), 1, 1);
+    fresh_with(size, log, 1)
+}
+
+fn fresh_with(size: u64, log: u64, seed: u64) -> (Harness, Geometry) {
+    let mut h = Harness::open(TestDisk::formatted(&options(size, log)), 1, seed);
     h.create(VOLUME, 1);
     (h, Geometry::plan(size, Some(log), Some(3)).unwrap())
 }
@@ -42,7 +46,8 @@ fn who_has_answered_a_lone_write_has_no_more_to_do() {
 
 #[test]
 fn a_full_disk_has_a_page_for_what_was_written_after_a_trim() {
-    let (mut h, geometry) = fresh(3 << 20, 1 << 20);
+    // A tombstone table would take one of the pages.
+    let (mut h, geometry) = fresh_with(3 << 20, 1 << 20, FORMAT_2_SEED);
     let pages = geometry.page_count;
     assert!((8..64).contains(&pages), "all in one chunk");
     // The first page gets a fresh page, which is empty when it is to become home...
@@ -335,7 +340,7 @@ fn large_writes_over_others_leave_the_last_pages_to_what_is_new() {
 #[test]
 fn tombstones_that_are_logged_again_do_not_gather_in_one_batch() {
     const TRIMS: u32 = 2400;
-    let (mut h, geometry) = fresh(16 << 20, 8 << 20);
+    let (mut h, geometry) = fresh_with(16 << 20, 8 << 20, FORMAT_2_SEED);
     for round in 0..2 {
         for n in round * TRIMS..(round + 1) * TRIMS {
             // Every other block, so that they stay apart.
@@ -411,8 +416,8 @@ fn a_rebuild_needs_no_more_room_for_tombstones_than_its_source_did() {
 }
 
 #[test]
-fn a_rebuild_cuts_tombstones_only_while_there_is_room_for_the_pieces() {
-    let (mut h, geometry) = fresh(8 << 20, 1 << 20);
+fn in_format_2_a_rebuild_cuts_tombstones_only_while_there_is_room_for_the_pieces() {
+    let (mut h, geometry) = fresh_with(8 << 20, 1 << 20, FORMAT_2_SEED);
     let nothing = |chunk, blocks: Range<u16>, step| {
         let blocks = blocks.step_by(step);
         merge(chunk, BlockState::Absent, Version::ZERO, blocks)
@@ -436,39 +441,8 @@ fn a_rebuild_cuts_tombstones_only_while_there_is_room_for_the_pieces() {
 }
 
 #[test]
-fn a_new_trim_is_refused_once_while_there_is_room_for_those_that_others_have() {
-    let (mut h, geometry) = fresh(8 << 20, 1 << 20);
-    let applied = Ok(StoreReply::Written(WriteOutcome::Applied));
-    // Every other block, so that they stay apart.
-    let next = |h: &mut Harness, n: u32| {
-        let version = v(u64::from(n) + 1);
-        h.call(trim(n / 512, n % 512 * 2, 1, version))
-    };
-    let mut n = 0;
-    while next(&mut h, n).is_ok() {
-        n += 1;
-    }
-    let most = geometry.log_bytes as u32 / 16 / (2 * ENTRY_BYTES as u32);
-    assert!((most / 2..most / 5 * 4).contains(&n), "{n} of {most}");
-    for n in n..n + 20 {
-        // The first was refused already.
-        let warned = next(&mut h, n + 1);
-        assert_eq!(warned, Err(StoreError::NoSpace));
-        assert_eq!(next(&mut h, n), applied);
-    }
-    // What an earlier holder trimmed is brought to a replica that lacks it.
-    h.create(VOLUME, 2);
-    let mut n = n + 21;
-    while next(&mut h, n) == applied {
-        n += 1;
-    }
-    assert!((most - 4..=most).contains(&n), "{n} of {most}");
-    assert_eq!(next(&mut h, n), Err(StoreError::NoSpace), "none is left");
-}
-
-#[test]
 fn a_snapshot_is_deleted_although_there_is_no_room_for_more_tombstones() {
-    let (mut h, _) = fresh(8 << 20, 1 << 20);
+    let (mut h, _) = fresh_with(8 << 20, 1 << 20, FORMAT_2_SEED);
     let list = |revision, settled| LayerList {
         revision,
         settled: SnapshotNumber(settled),
@@ -476,9 +450,9 @@ fn a_snapshot_is_deleted_although_there_is_no_room_for_more_tombstones() {
     };
     h.put_layers(&list(1, 1));
     let mut ranges = 0;
-    // Every other block, so that they stay apart. One that is refused once is asked for again.
+    // Every other block, so that they stay apart.
     let next = |h: &mut Harness, n: u32| h.call(trim_layer(n / 512, n % 512 * 2, 1, v(5), 1));
-    while next(&mut h, ranges).is_ok() || next(&mut h, ranges).is_ok() {
+    while next(&mut h, ranges).is_ok() {
         ranges += 1;
     }
     assert!(ranges > 512, "more than a chunk has");

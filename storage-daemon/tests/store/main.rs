@@ -20,3 +20,4 @@ mod requests;
 mod semantics;
 mod shedding;
 mod support;
+mod tombstones;

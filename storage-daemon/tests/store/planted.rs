@@ -8,10 +8,12 @@ use crate::crash::{
 };
 use crate::read_errors::write_back_outlasts_an_outage_of_any_area;
 use crate::semantics::the_rebuild_merge_takes_the_source_for_older_epochs_and_versions_for_newer;
+use crate::tombstones::power_cut_at_every_io_of_the_table;
 
 #[test]
 fn each_is_seen_by_a_test() {
-    let tests: [(PlantedBug, fn()); 4] = [
+    let tests: [(PlantedBug, fn()); 5] = [
+        (TableKeepsRemoved, power_cut_at_every_io_of_the_table),
         (
             PullUndoesNewer,
             the_rebuild_merge_takes_the_source_for_older_epochs_and_versions_for_newer,

@@ -70,6 +70,8 @@ pub trait Engine {
     fn identity(&self) -> Option<StoreIdentity>;
     /// See [`Store::allow_format_2`].
     fn allow_format_2(&mut self) {}
+    /// See [`Store::allow_format_3`].
+    fn allow_format_3(&mut self) {}
     /// See [`Store::set_disk_bytes`]. The reference store has no size.
     #[cfg(test)]
     fn set_disk_bytes(&mut self, bytes: u64);
@@ -90,6 +92,10 @@ impl<S: ChunkStore + 'static> Engine for DiskEngine<S> {
 
     fn allow_format_2(&mut self) {
         self.store_mut().allow_format_2();
+    }
+
+    fn allow_format_3(&mut self) {
+        self.store_mut().allow_format_3();
     }
 
     #[cfg(test)]
@@ -158,13 +164,13 @@ pub struct Node {
     backend: Backend,
     media: Rc<RefCell<Media>>,
     boots: u64,
-    /// Events until this process lets its disk migrate to format 2.
+    /// Events until this process lets its disk migrate to format 3. Format 2 comes 2,000 earlier.
     migrates_in: u64,
     rng: Rng,
 }
 
 impl Node {
-    /// Lets the disk migrate to format 2 at its next event.
+    /// Lets the disk migrate to format 3 at its next event.
     pub(super) fn migrate_now(&mut self) {
         self.migrates_in = 1;
     }
@@ -265,8 +271,10 @@ impl Node {
                 _ => Version::ZERO,
             });
         }
-        if self.migrates_in == 1 {
-            engine.allow_format_2();
+        match self.migrates_in {
+            1 => engine.allow_format_3(),
+            2001 => engine.allow_format_2(),
+            _ => {}
         }
         self.migrates_in = self.migrates_in.saturating_sub(1);
         engine.step(self.clock.local(now), event, out);

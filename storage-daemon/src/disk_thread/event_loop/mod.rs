@@ -73,6 +73,10 @@ impl ChunkStore for Store {
     fn allow_format_2(&mut self) {
         Self::allow_format_2(self);
     }
+
+    fn allow_format_3(&mut self) {
+        Self::allow_format_3(self);
+    }
 }
 
 struct Client {

@@ -143,7 +143,7 @@ impl Checkpointer {
         contents: &mut Contents,
         out: &mut Vec<StoreCommand>,
     ) {
-        if !self.is_idle() || !contents.index.format_2 {
+        if !self.is_idle() || !contents.index.format.has_checkpoint() {
             return;
         }
         if !self.pages.is_empty() && contents.allocator.is_short() {

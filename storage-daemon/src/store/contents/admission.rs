@@ -1,10 +1,11 @@
-//! Admission control: checks for WAL space, free pages and tombstone capacity.
+//! Admission control: checks for WAL space and free pages.
 //!
 //! Invariants:
 //! - Every block in the WAL has a data page, a pack slot, a staged page or a reservation.
 //! - The last free pages are kept for first writes. Staging an overwrite frees the old page only
 //!   after write-back, so on a nearly full disk overwrites go through the WAL.
-//! - Tombstone records take a bounded share of the WAL, because write-back re-logs them.
+//! - Tombstone records take a bounded share of the WAL, because write-back logs them again
+//!   if the disk has no tombstone table or no page for it.
 
 use std::ops::Range;
 
@@ -165,20 +166,23 @@ pub(crate) fn admit_wal(
     if fits { Ok(()) } else { Err(Stop::Blocked) }
 }
 
-/// Upper bound on the WAL bytes of tombstone records after adding `more` ranges.
-pub(crate) fn tombstone_bytes(index: &Index, more: u64) -> u64 {
-    // A new range can split an old one: each counts twice.
-    (index.tombstones + 2 * more) * 2 * ENTRY_BYTES as u64
+/// The most tombstone records that may wait in the WAL.
+pub(crate) fn logged_tombstones_max(wal: &Wal) -> u64 {
+    wal.bytes / TOMBSTONE_LOG_SHARE / (2 * ENTRY_BYTES as u64)
 }
 
-pub(crate) fn tombstone_bytes_max(wal: &Wal) -> u64 {
-    wal.bytes / TOMBSTONE_LOG_SHARE
-}
-
+/// Checks that write-back could log `count` more tombstone ranges again. If not, the request waits
+/// for write-back to move the others to the table.
 pub(crate) fn admit_tombstone(contents: &Contents, count: u64) -> Result<(), Stop> {
-    if count == 0 || tombstone_bytes(&contents.index, count) <= tombstone_bytes_max(&contents.wal) {
+    // A new range can split an old one: each counts twice.
+    let (more, max) = (2 * count, logged_tombstones_max(&contents.wal));
+    if count == 0 || contents.index.logged_tombstones + more <= max {
         Ok(())
-    } else {
+    } else if more > max || !contents.index.format.has_tombstone_table() {
         Err(Stop::Refuse(StoreError::NoSpace))
+    } else if contents.stores_tombstones() {
+        Err(Stop::Blocked)
+    } else {
+        Err(Stop::OutOfPages)
     }
 }

@@ -46,7 +46,7 @@ impl Contents {
             self.index.apply_data(key, entry, &mut self.allocator);
         }
         let packs = || {
-            self.index.format_2
+            self.index.format.has_packs()
                 && self
                     .index
                     .by_slot(slot)
@@ -142,7 +142,10 @@ impl Contents {
             version,
             kind,
         });
-        self.wal.count_trim(self.index.tombstones);
+        self.wal.count_trim(match self.stores_tombstones() {
+            true => 0,
+            false => self.index.logged_tombstones,
+        });
     }
 
     /// Erases blocks of a page from one layer, with their tombstones of at least `version`.

@@ -6,18 +6,20 @@ pub(super) mod resolve;
 pub(super) mod sector_loader;
 pub(super) mod watermarks;
 
-use crate::format::{FORMAT_2, Geometry, Superblock};
+use crate::format::{Format, Geometry, Superblock};
 use crate::store::index::Index;
 use crate::store::index::sector_cache::SectorCache;
 use crate::store::space::allocator::Allocator;
+use crate::store::tombstones::TombstoneTable;
 use crate::store::wal::Wal;
 
-/// The four structures that together say where every block is.
+/// The structures that together say where every block is.
 pub(crate) struct Contents {
     pub(crate) index: Index,
     pub(crate) wal: Wal,
     pub(crate) allocator: Allocator,
     pub(crate) cache: SectorCache,
+    pub(crate) table: TombstoneTable,
     geometry: Geometry,
     lookups: u64,
 }
@@ -29,6 +31,7 @@ impl Contents {
             wal: Wal::new(geometry.log_bytes, 0),
             allocator: Allocator::new(0, 0),
             cache: SectorCache::new(cache_bytes),
+            table: TombstoneTable::default(),
             geometry,
             lookups: 0,
         }
@@ -38,7 +41,7 @@ impl Contents {
     pub(crate) fn reset(&mut self, superblock: &Superblock, salt: u32) {
         let geometry = superblock.geometry;
         self.geometry = geometry;
-        self.index.format_2 = superblock.format == FORMAT_2;
+        self.index.format = Format(superblock.format);
         self.wal = Wal::new(geometry.log_bytes, salt);
         self.allocator = Allocator::new(geometry.page_count, superblock.page_high_water);
         self.index
@@ -49,8 +52,13 @@ impl Contents {
     /// Starts to use the format and size that the superblock now durably has.
     pub(crate) fn adopt_layout(&mut self, superblock: &Superblock) {
         self.geometry = superblock.geometry;
-        self.index.format_2 = superblock.format == FORMAT_2;
+        self.index.format = Format(superblock.format);
         self.allocator.grow(self.geometry.page_count);
+    }
+
+    /// Whether write-back moves tombstones to the table, as opposed to logging them again.
+    pub(crate) fn stores_tombstones(&self) -> bool {
+        self.index.format.has_tombstone_table() && !self.table.is_starved()
     }
 
     /// Number of times a layer was searched for a block. Listings use it to bound their work.

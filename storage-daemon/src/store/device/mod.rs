@@ -83,6 +83,7 @@ pub(crate) fn blank_superblock() -> Superblock {
         next_replica: 1,
         format: FORMAT_VERSION,
         checkpoint: None,
+        tombstones: None,
         geometry: Geometry {
             size_bytes: 0,
             slot_count: 0,

@@ -211,6 +211,7 @@ impl Store {
         // First, because the change may cut a link.
         for slot in self.slots.committing() {
             self.shedder.schedule(&self.contents.index, slot);
+            self.contents.index.wake_reviews(slot);
         }
         self.slots.on_durable(
             self.load(),

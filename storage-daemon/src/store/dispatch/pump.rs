@@ -4,6 +4,7 @@ use std::io;
 
 use crate::store::api::StoreCommand;
 use crate::store::device::Device;
+use crate::store::tombstones::TombstoneTable;
 use crate::store::{Phase, Store};
 
 impl Store {
@@ -25,6 +26,7 @@ impl Store {
                     self.checkpointer.on_pass_committed();
                     self.jobs.coalescer.wake();
                 }
+                TombstoneTable::pump(self.load(), &self.device, &mut self.contents);
                 self.pump_retries(out);
                 // Before the queue, so that a full WAL cannot starve it.
                 self.jobs.coalescer.pump(

@@ -16,6 +16,8 @@ pub(crate) struct Backlog {
     collecting: bool,
     /// The last WAL batch whose write-back frees garbage.
     frees_at: Option<u64>,
+    /// Write-back has yet to apply stored tombstones to the classes that a deletion joined.
+    pub(crate) awaits_reviews: bool,
 }
 
 impl Backlog {
@@ -33,7 +35,8 @@ impl Backlog {
 
     /// The chunks that deletions still wait for.
     pub(crate) fn left(&self) -> u64 {
-        (self.garbage.len() as u64).max(u64::from(self.collecting || self.frees_at.is_some()))
+        let waits = self.collecting || self.frees_at.is_some() || self.awaits_reviews;
+        (self.garbage.len() as u64).max(waits.into())
     }
 
     /// Takes a chunk to work on until [`Self::finish`].

@@ -93,6 +93,10 @@ impl Index {
         if replica.trims.len() > 0 {
             replica.backlog.await_write_back(wal.request_write_back());
         }
+        if replica.trims.stored() > 0 {
+            replica.trims.review_all();
+            replica.backlog.awaits_reviews = true;
+        }
     }
 }
 

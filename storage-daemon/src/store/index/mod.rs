@@ -23,22 +23,26 @@ mod page_table;
 pub(super) mod placement;
 pub(super) mod prefetch;
 pub(super) mod replica;
+pub(super) mod reviews;
 pub(super) mod sector_cache;
 pub(super) mod tombstones;
 pub(super) mod trims;
 
 use std::collections::hash_map::Entry;
 
-use ashlar_proto::ids::{BLOCKS_PER_PAGE, SnapshotNumber, Version, VolumeId};
+use ashlar_proto::ids::{
+    BLOCKS_PER_PAGE, BlockRange, ChunkIndex, SnapshotNumber, Version, VolumeId,
+};
 use rustc_hash::{FxHashMap, FxHashSet};
 use smallvec::SmallVec;
 
-use crate::format::{Fingerprint, bits};
+use crate::format::{Fingerprint, Format, bits};
 use crate::store::space::allocator::Allocator;
 use crate::store::writeback::page_plans::PagePlan;
 use page_map::PageMap;
 use replica::Replica;
 use tombstones::Tombstones;
+use trims::Trims;
 
 /// No physical page.
 pub(crate) const NO_PAGE: u32 = u32::MAX;
@@ -270,12 +274,17 @@ pub(crate) struct Index {
     pub(crate) by_volume: FxHashMap<VolumeId, u32>,
     pub(crate) by_number: FxHashMap<u64, u32>,
     pub(crate) pages: PageMap<PageRef>,
+    /// The sums of [`Trims::len`], [`Trims::stored`] and [`Trims::logged`].
     pub(crate) tombstones: u64,
+    stored_tombstones: u64,
+    pub(crate) logged_tombstones: u64,
+    /// Something has changed that may give the tombstone table work.
+    pub(crate) table_needs_check: bool,
     pub(crate) rewrites: FxHashMap<PageKey, Rewrite>,
     /// Counts the pages that write-back has committed.
     pub(crate) commits: u64,
-    /// The disk is durably of format 2.
-    pub(crate) format_2: bool,
+    /// The format that the disk durably has.
+    pub(crate) format: Format,
 }
 
 impl Index {
@@ -310,6 +319,7 @@ impl Index {
 
     /// Takes a replica out with everything that the overlay holds of it; returns its pages.
     pub(crate) fn remove(&mut self, slot: u32, allocator: &mut Allocator) -> Vec<u32> {
+        self.edit_trims(slot, |trims| *trims = Trims::default());
         let Some(replica) = self.replicas.get_mut(slot as usize).and_then(Option::take) else {
             return Vec::new();
         };
@@ -324,7 +334,6 @@ impl Index {
             .filter(|f| !f.is_packed() || packs.insert(f.physical))
             .map(|f| f.physical)
             .collect();
-        self.tombstones -= replica.trims.len();
         self.pages.retain(|k, r| {
             if k.slot == slot && r.reserved {
                 allocator.unreserve();
@@ -369,10 +378,45 @@ impl Index {
         layer: u32,
         change: impl FnOnce(&mut Tombstones),
     ) {
-        if let Some(replica) = self.replicas[slot as usize].as_deref_mut() {
-            self.tombstones -= replica.trims.len();
-            replica.trims.edit(chunk, layer, self.format_2, change);
-            self.tombstones += replica.trims.len();
+        let join = self.format.has_chunk_trims();
+        self.edit_trims(slot, |trims| trims.edit(chunk, layer, join, change));
+    }
+
+    /// Changes a replica's tombstones, and keeps the disk's sums.
+    pub(crate) fn edit_trims(&mut self, slot: u32, change: impl FnOnce(&mut Trims)) {
+        if let Some(Some(replica)) = self.replicas.get_mut(slot as usize) {
+            let trims = &mut replica.trims;
+            self.tombstones -= trims.len();
+            self.stored_tombstones -= trims.stored();
+            self.logged_tombstones -= trims.logged();
+            change(trims);
+            self.tombstones += trims.len();
+            self.stored_tombstones += trims.stored();
+            self.logged_tombstones += trims.logged();
+        }
+    }
+
+    /// The number of ranges and runs in the tombstone table.
+    pub(crate) fn stored_tombstones(&self) -> u64 {
+        self.stored_tombstones
+    }
+
+    /// The table now includes all pending removals.
+    pub(crate) fn clear_removals(&mut self) {
+        for slot in 0..self.replicas.len() as u32 {
+            self.edit_trims(slot, Trims::clear_removals);
+        }
+    }
+
+    /// Wakes the reviews of a replica whose slot is changing, and of its clones (C5).
+    pub(crate) fn wake_reviews(&mut self, changed: u32) {
+        self.table_needs_check = true;
+        for slot in 0..self.replicas.len() as u32 {
+            if self.by_slot(slot).is_some_and(|r| r.trims.stored() > 0)
+                && (slot == changed || self.bases(slot).iter().any(|base| base.slot == changed))
+            {
+                self.edit_trims(slot, |trims| trims.reviews.wake());
+            }
         }
     }
 
@@ -429,7 +473,15 @@ impl Index {
                 .by_slot(slot)
                 .and_then(|r| r.trims.newest(chunk, layer..=layer, block));
             if covering.is_some_and(|(_, e)| e.version >= version) {
-                self.edit_tombstones(slot, chunk, layer, |list| list.punch(block));
+                let range = BlockRange {
+                    chunk: ChunkIndex(chunk),
+                    first: block,
+                    count: 1,
+                };
+                self.edit_trims(slot, |trims| trims.note_removals(range, layer, |_| true));
+                self.edit_tombstones(slot, chunk, layer, |list| {
+                    list.cut(block, block + 1, |_| true)
+                });
             }
         }
     }
@@ -480,7 +532,7 @@ impl Index {
     pub(crate) fn apply_trim(
         &mut self,
         slot: u32,
-        range: ashlar_proto::ids::BlockRange,
+        range: BlockRange,
         layer: SnapshotNumber,
         version: Version,
         batch: u64,
@@ -496,6 +548,9 @@ impl Index {
             .get(chunk)
             .and_then(|c| c.logged().find(|(number, _)| *number == layer));
         let pages = logged.map_or(0, |(_, pages)| pages) & pages_of(range.first, range.end());
+        self.edit_trims(slot, |trims| {
+            trims.note_removals(range, layer, |e| e.version < version)
+        });
         self.edit_tombstones(slot, chunk, layer, |list| {
             list.insert(range.first, range.end(), version, batch)
         });

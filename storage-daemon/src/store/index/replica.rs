@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use ashlar_proto::descriptor::VolumeDescriptor;
-use ashlar_proto::ids::{BLOCK_SIZE, BLOCKS_PER_PAGE, SnapshotNumber, Version};
+use ashlar_proto::ids::{BLOCK_SIZE, BLOCKS_PER_PAGE, Epoch, SnapshotNumber, Version};
 use ashlar_proto::layers::LayerList;
 use smallvec::SmallVec;
 
@@ -18,6 +18,7 @@ use super::chunk::{ALL_LAYERS, Chunk, Layers};
 use super::chunks::Chunks;
 use super::clones::Base;
 use super::packs::Packs;
+use super::reviews::ReviewAt;
 use super::trims::Trims;
 use crate::format::{Fingerprint, Fragment, ReplicaHeader, Superblock};
 use crate::store::api::ReplicaInfo;
@@ -42,8 +43,6 @@ pub(crate) struct Replica {
     pub(crate) forget_below: Version,
     pub(crate) highest: Version,
     pub(crate) home_highest: Version,
-    /// The highest version of a trim that was refused so that its client is warned.
-    pub(crate) refused_trim: Version,
     /// Batch that holds the newest Watermark record, 0: none.
     pub(crate) watermark_batch: u64,
     pub(crate) watermark_dirty: bool,
@@ -70,7 +69,6 @@ impl Replica {
             forget_below: Version::ZERO,
             highest: Version::ZERO,
             home_highest: Version::ZERO,
-            refused_trim: Version::ZERO,
             watermark_batch: 0,
             watermark_dirty: false,
             data_pages: 0,
@@ -115,6 +113,20 @@ impl Replica {
     /// Whether a layer lies above a snapshot, its own or a parent's. Such layers tend to be sparse.
     pub(crate) fn is_above_snapshot(&self, layer: u32) -> bool {
         self.base.is_some() || self.oldest_of_class(layer) > 0
+    }
+
+    /// The highest version of a tombstone that R9 allows to purge. A rebuild may still deliver older
+    /// blocks, so its target purges none.
+    pub(crate) fn purge_limit(&self) -> Version {
+        match self.header.rebuild_epoch {
+            Epoch(0) => self.forget_below,
+            _ => Version::ZERO,
+        }
+    }
+
+    /// The reviews up to this time are due.
+    pub(crate) fn review_time(&self) -> ReviewAt {
+        ReviewAt::Settled(self.purge_limit())
     }
 
     /// Its data pages and packs.

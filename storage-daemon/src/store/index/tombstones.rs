@@ -3,8 +3,8 @@
 //! Invariants:
 //! - A range hides blocks of lower versions, in data pages and in the WAL. A higher version hides
 //!   it.
-//! - Each range is backed by a live WAL record (`batch`). Before that record is freed, the range is
-//!   re-logged or, if R9 allows, purged.
+//! - Each range is backed by a live WAL record (`batch`) or by the tombstone table. Before that
+//!   record is freed, the range is stored, re-logged or, if R9 allows, purged.
 //! - Ranges are sorted and disjoint. Adjacent ranges with equal version and batch are joined.
 
 use ashlar_proto::ids::{BLOCKS_PER_CHUNK, Version};
@@ -12,13 +12,16 @@ use smallvec::SmallVec;
 
 use super::pages_of;
 
+/// The `batch` of a range that the tombstone table backs.
+pub(crate) const STORED: u64 = 0;
+
 /// A run of trimmed blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Extent {
     pub(crate) first: u16,
     pub(crate) end: u16,
     pub(crate) version: Version,
-    /// Log batch of the record that backs it.
+    /// Log batch of the record that backs it, or [`STORED`].
     pub(crate) batch: u64,
 }
 
@@ -29,6 +32,10 @@ pub(crate) struct Tombstones {
 }
 
 impl Extent {
+    pub(crate) fn is_stored(&self) -> bool {
+        self.batch == STORED
+    }
+
     /// The bitmap of the pages that it touches.
     pub(crate) fn pages(&self) -> u64 {
         pages_of(self.first, self.end)
@@ -134,7 +141,7 @@ impl Tombstones {
         self.join();
     }
 
-    /// A rebuild brings a range in pieces (R7), and there is room for so many ranges only.
+    /// A rebuild brings a range in pieces (R7).
     fn join(&mut self) {
         self.list.dedup_by(|next, e| {
             let one = e.end == next.first && (e.version, e.batch) == (next.version, next.batch);
@@ -145,32 +152,48 @@ impl Tombstones {
         });
     }
 
-    /// Uncovers one block.
-    pub(crate) fn punch(&mut self, block: u16) {
-        let at = self.list.partition_point(|e| e.end <= block);
-        let Some(old) = self.list.get(at).copied().filter(|e| e.first <= block) else {
-            return;
-        };
-        let left = (old.first < block).then_some(Extent { end: block, ..old });
-        let right = (block + 1 < old.end).then_some(Extent {
-            first: block + 1,
-            ..old
-        });
-        self.list.remove(at);
-        self.list.insert_many(at, left.into_iter().chain(right));
+    /// The ranges that overlap `first..end`.
+    pub(crate) fn overlapping(&self, first: u16, end: u16) -> &[Extent] {
+        let lo = self.list.partition_point(|e| e.end <= first);
+        &self.list[lo..self.list.partition_point(|e| e.first < end)]
     }
 
-    /// Moves the ranges of `from` batches at or below to a new backing record.
-    pub(crate) fn rebase(&mut self, up_to: u64, batch: u64, keep: impl Fn(&Extent) -> bool) {
-        for e in self.list.iter_mut().filter(|e| e.batch <= up_to && keep(e)) {
-            e.batch = batch;
+    /// The version of two ranges that have only a gap between them, if `first..end` lies in that
+    /// gap and touches one of them.
+    pub(crate) fn split_at(&self, first: u16, end: u16) -> Option<Version> {
+        let at = self.list.partition_point(|e| e.end <= first);
+        let (left, right) = (self.list.get(at.checked_sub(1)?)?, self.list.get(at)?);
+        let touches = left.end == first || right.first == end;
+        (touches && end <= right.first && left.version == right.version).then_some(left.version)
+    }
+
+    /// Removes the blocks `first..end` from the ranges that `is_cut` selects.
+    pub(crate) fn cut(&mut self, first: u16, end: u16, is_cut: impl Fn(&Extent) -> bool) {
+        let lo = self.list.partition_point(|e| e.end <= first);
+        let hi = self.list.partition_point(|e| e.first < end);
+        let mut rest: SmallVec<[Extent; 4]> = SmallVec::new();
+        for old in self.list.drain(lo..hi) {
+            if is_cut(&old) {
+                rest.extend((old.first < first).then_some(Extent { end: first, ..old }));
+                rest.extend((end < old.end).then_some(Extent { first: end, ..old }));
+            } else {
+                rest.push(old);
+            }
+        }
+        self.list.insert_from_slice(lo, &rest);
+    }
+
+    /// Gives each range the backing that `batch_of` returns.
+    pub(crate) fn rebase(&mut self, batch_of: impl Fn(&Extent) -> u64) {
+        for e in &mut self.list {
+            e.batch = batch_of(e);
         }
         self.join();
     }
 
     /// Forgets ranges whose record is freed.
     pub(crate) fn forget(&mut self, up_to: u64) {
-        self.list.retain(|e| e.batch > up_to);
+        self.list.retain(|e| e.is_stored() || e.batch > up_to);
     }
 }
 
@@ -190,7 +213,7 @@ mod tests {
             let end = first + 1 + (x >> 45) as u16 % (64 - first);
             let version = Version::new(1, (x >> 20) % 20 + 1);
             if step % 5 == 4 {
-                t.punch(first);
+                t.cut(first, first + 1, |_| true);
                 model[usize::from(first)] = Version::ZERO;
             } else {
                 t.insert(first, end, version, step);
@@ -218,7 +241,7 @@ mod tests {
         }
         t.insert(40, 50, Version::new(1, 2), 2);
         assert_eq!(t.len(), 3);
-        t.rebase(1, 2, |_| true);
+        t.rebase(|_| 2);
         let ranges: Vec<_> = t.iter().map(|e| (e.first, e.end)).collect();
         assert_eq!(ranges, [(0, 40), (40, 50)]);
     }

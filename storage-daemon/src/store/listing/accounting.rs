@@ -253,7 +253,7 @@ fn has_data_page(index: &Index, key: PageKey, class: &Class) -> bool {
     let Some(replica) = index.by_slot(key.slot) else {
         return false;
     };
-    let packs = index.format_2 && replica.is_above_snapshot(class.floor);
+    let packs = index.format.has_packs() && replica.is_above_snapshot(class.floor);
     let layers = replica
         .chunks
         .get(key.chunk)

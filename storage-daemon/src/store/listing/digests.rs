@@ -4,7 +4,7 @@
 //! - Equal digests mean equal (block, version, state) and equal (layer, block). A digest depends
 //!   only on the chunk's listing and the disk format.
 //! - Between disks of different formats, a rebuild compares every listing.
-//! - In format 2 the digest is the fingerprint of the listing. It is derived from the chunk's stored
+//! - From format 2 on, the digest is the fingerprint of the listing. It is derived from the chunk's stored
 //!   fingerprint, so only pages whose fragments are not what a listing shows need their sectors.
 
 use ashlar_proto::ids::{ChunkIndex, SnapshotNumber, VolumeId};
@@ -89,7 +89,7 @@ fn chunk_digest(contents: &mut Contents, slot: u32, chunk: u32) -> Result<Option
     let list = |contents: &mut Contents| {
         chunk_entries(contents, (slot, chunk), true, SnapshotNumber(0), usize::MAX)
     };
-    if !contents.index.format_2 {
+    if !contents.index.format.has_fingerprints() {
         let entries = list(contents)?;
         return Ok((!entries.is_empty()).then(|| digest_of(&entries)));
     }

@@ -4,6 +4,7 @@
 //! - The sectors are the truth. Any damage or contradiction discards the checkpoint, and a corrupt
 //!   checkpoint is not damage.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use ashlar_proto::ids::PAGE_SIZE;
@@ -11,7 +12,7 @@ use ashlar_proto::ids::PAGE_SIZE;
 use super::checkpoint::{CheckpointLoader, Intent};
 use super::sectors::SectorScan;
 use super::{Recovery, Step};
-use crate::format::{Geometry, PAGE_SECTOR_BYTES};
+use crate::format::{FormatError, Geometry, PAGE_SECTOR_BYTES};
 use crate::store::checkpoint::Checkpointer;
 use crate::store::device::Device;
 use crate::store::index::Index;
@@ -134,9 +135,20 @@ impl Recovery {
             is_sound &= replica.finish_loading(&mut claim);
         }
         is_sound &= self.scan.to_fix().all(|page| !self.owned.contains(page));
-        if !is_sound && device.superblock.checkpoint.is_some() {
+        let table = self.table_pages().to_vec();
+        let distinct: BTreeSet<u32> = table.iter().copied().collect();
+        let owns_pages =
+            distinct.len() == table.len() && !table.iter().any(|page| self.owned.contains(*page));
+        if !(is_sound && owns_pages) && device.superblock.checkpoint.is_some() {
             self.begin_full_scan(device, index);
             return false;
+        }
+        if owns_pages {
+            for page in table {
+                self.owned.insert(page);
+            }
+        } else {
+            self.discard_table(device, FormatError::Foreign);
         }
         self.damage |= !is_sound;
         true

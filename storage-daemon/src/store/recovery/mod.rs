@@ -1,8 +1,8 @@
 //! Recovery: opens a disk and classifies any damage.
 //!
 //! ```text
-//! Superblocks -> Slots -> Bodies -> Wal -> Scan -> Pages -> Checkpoint -> Sectors -> (replay)
-//!             -> Superblock -> Fix -> Seal
+//! Superblocks -> Slots -> Bodies -> Wal -> Scan -> Pages -> Tombstones -> Checkpoint -> Sectors
+//!             -> (replay) -> Superblock -> Fix -> Seal
 //! ```
 //!
 //! It reads the used part of the WAL, or all of it after a crash, and the index checkpoint. Without
@@ -25,6 +25,7 @@ mod index;
 mod replay;
 mod sectors;
 mod slots;
+mod tombstones;
 mod wal;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -65,6 +66,7 @@ enum Step {
     Wal,
     Scan,
     Pages,
+    Tombstones,
     Checkpoint,
     Sectors,
     Superblock,
@@ -111,6 +113,7 @@ pub(crate) struct Recovery {
     bodies: BTreeMap<u32, ReplicaHeader>,
     loader: Option<checkpoint::CheckpointLoader>,
     checkpointer: Checkpointer,
+    table: Option<tombstones::TableLoader>,
     scan: sectors::SectorScan,
     /// The pages that the index and the checkpoint use.
     owned: index::PageSet,
@@ -141,7 +144,7 @@ pub(crate) struct Recovery {
 }
 
 impl Recovery {
-    /// Keeps repaired pages allocated if WAL records reference them.
+    /// Keeps repaired pages allocated if WAL records or the tombstone table reference them.
     fn keep_named(&mut self, named: &BTreeSet<u32>) {
         self.kept = self.scan.to_fix().filter(|p| named.contains(p)).collect();
     }
@@ -251,9 +254,10 @@ impl Recovery {
                 Step::Pages
             }
             Step::Pages => {
-                self.begin_index(device);
-                Step::Checkpoint
+                self.begin_table(device);
+                Step::Tombstones
             }
+            Step::Tombstones => self.continue_table(device)?,
             Step::Checkpoint => self.continue_checkpoint(device, &mut contents.index),
             Step::Sectors => {
                 if !self.finish_index(device, &mut contents.index) {
@@ -375,6 +379,7 @@ impl Recovery {
             },
             Step::Slots => self.on_slot(device, &mut contents.index, id, bytes.as_deref()),
             Step::Bodies => self.on_body(&mut contents.index, id, bytes.as_deref()),
+            Step::Tombstones => self.on_table_page(device, &contents.index, bytes.as_deref()),
             Step::Checkpoint => self.on_frame(device, &mut contents.index, bytes.as_deref()),
             Step::Sectors => self.on_sectors(device, &mut contents.index, id, bytes.as_deref()),
             Step::Wal => self.on_window(bytes),

@@ -26,6 +26,7 @@ impl Recovery {
     ) -> Result<(), StoreError> {
         let mut named: BTreeSet<u32> = BTreeSet::new();
         let mut at = device.superblock.tail_offset;
+        self.install_table(device, contents);
         contents.wal.begin_replay(at, device.superblock.tail_chain);
         for found in std::mem::take(&mut self.found) {
             let skipped = if found.offset == at {
@@ -62,6 +63,7 @@ impl Recovery {
                 contents.allocator.release(page);
             }
         }
+        named.extend(self.table_pages());
         self.keep_named(&named);
 
         contents
@@ -160,6 +162,8 @@ impl Recovery {
                         .apply_trim(slot, range, record.layer, version, batch);
                 }
             }
+            // `install_table` has applied it.
+            RecordKind::Uncover(_) => {}
             RecordKind::Erase => {
                 for block in record.range.blocks() {
                     contents

@@ -1,10 +1,10 @@
-//! Changes of a disk's layout while it serves: the migration to format 2, and growth.
+//! Changes of a disk's layout while it serves: the migration to a newer format, and growth.
 //!
 //! Invariants:
 //! - Each is one superblock update, and nothing depends on it until both copies are durable.
-//! - Only a disk of format 2 grows.
+//! - A disk of format 1 does not grow.
 
-use crate::format::FORMAT_2;
+use crate::format::{FORMAT_VERSION, Format};
 use crate::store::contents::Contents;
 use crate::store::device::Device;
 use crate::store::device::superblock::SuperblockAction;
@@ -12,7 +12,7 @@ use crate::store::device::superblock::SuperblockAction;
 /// Brings the superblock in line with the allowed format and the device's size.
 pub(crate) struct LayoutUpdater {
     disk_bytes: u64,
-    allows_format_2: bool,
+    allowed_format: u16,
     /// One of the above has changed since the last update began.
     is_due: bool,
     is_writing: bool,
@@ -22,14 +22,14 @@ impl LayoutUpdater {
     pub(crate) fn new(disk_bytes: u64) -> Self {
         Self {
             disk_bytes,
-            allows_format_2: false,
+            allowed_format: FORMAT_VERSION,
             is_due: true,
             is_writing: false,
         }
     }
 
-    pub(crate) fn allow_format_2(&mut self) {
-        (self.allows_format_2, self.is_due) = (true, true);
+    pub(crate) fn allow_format(&mut self, format: u16) {
+        (self.allowed_format, self.is_due) = (self.allowed_format.max(format), true);
     }
 
     pub(crate) fn set_disk_bytes(&mut self, disk_bytes: u64) {
@@ -43,12 +43,12 @@ impl LayoutUpdater {
         }
         let superblock = &mut device.superblock;
         let disk = superblock.disk;
-        if self.allows_format_2 && superblock.format != FORMAT_2 {
-            tracing::info!(%disk, "migrating the disk to format 2");
-            superblock.format = FORMAT_2;
+        if self.allowed_format > superblock.format {
+            tracing::info!(%disk, "migrating the disk to format {}", self.allowed_format);
+            superblock.format = self.allowed_format;
             self.is_writing = true;
         }
-        if superblock.format == FORMAT_2
+        if Format(superblock.format).has_segments()
             && let Some(grown) = superblock.geometry.grown(self.disk_bytes)
         {
             tracing::info!(%disk, from_bytes = superblock.geometry.size_bytes, to_bytes = grown.size_bytes, "the device has grown; using the new space");

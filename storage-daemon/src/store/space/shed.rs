@@ -59,7 +59,7 @@ impl Shedder {
     #[inline]
     pub(crate) fn deadline(&self, load: Load, contents: &Contents) -> Option<Time> {
         let may_run = !self.cursors.is_empty()
-            && contents.index.format_2
+            && contents.index.format.has_shedding()
             && load.ready
             && !load.dropping_replica
             && contents.wal.batch(self.requested).is_none();

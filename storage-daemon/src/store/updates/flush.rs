@@ -25,6 +25,8 @@ pub(crate) fn execute_flush(
         replica.watermark_dirty = true;
     }
     replica.forget_below = forget_below.min(replica.watermark);
+    let is_review_due = replica.trims.reviews.is_due(replica.review_time());
+    index.table_needs_check |= is_review_due;
     device.pacer.client_flushes(device.now);
     if planted(PlantedBug::FlushWithoutSync) {
         return respond(out, tag, Ok(StoreReply::Done));

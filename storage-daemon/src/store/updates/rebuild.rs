@@ -13,6 +13,7 @@ use ashlar_proto::ids::{BLOCK_SIZE, BlockRange, ChunkIndex, Epoch, SnapshotNumbe
 use ashlar_proto::wire::{self, BlockState};
 use smallvec::{SmallVec, smallvec};
 
+use super::trim::join_pulled_tombstones;
 use crate::format::{ENTRY_BYTES, Record, RecordKind};
 use crate::store::api::{
     PullBlock, StoreCommand, StoreConfig, StoreError, StoreReply, StoreRequest,
@@ -202,6 +203,8 @@ pub(super) fn apply_pull(
     for (range, layer, version) in trims {
         contents.append_trim(device.now, slot, number, range, layer, version);
     }
+    let applied = apply.iter().map(|c| &blocks[c.at]);
+    join_pulled_tombstones(device, contents, (slot, number), *chunk, applied);
     contents.wal.push_ack(ack);
     Stop::Done
 }
@@ -323,7 +326,8 @@ fn admit_pull(
     admit_wal(config, &contents.wal, records * (ENTRY_BYTES + 4), data)
 }
 
-/// Number of existing tombstone ranges that the request splits without adding its own.
+/// Number of existing tombstone ranges that the request splits without adding its own, or removes
+/// from the tombstone table.
 fn tombstone_splits(
     index: &Index,
     slot: u32,
@@ -348,6 +352,7 @@ fn tombstone_splits(
     let inside = |run: &&[(u32, u16)]| {
         let ((layer, first), (_, last)) = (run[0], run[run.len() - 1]);
         covering(layer, first).is_some_and(|e| e.first < first && last + 1 < e.end)
+            || (first..=last).any(|block| covering(layer, block).is_some_and(|e| e.is_stored()))
     };
     runs.filter(inside).count()
 }

@@ -2,21 +2,20 @@
 //!
 //! Invariants:
 //! - A trim reads no data pages. Its tombstone hides all older versions.
-//! - The last quarter of the tombstone capacity is for trims that other replicas may already have.
-//!   Each new trim is then refused once, to warn the client (docs/internals/replication.md,
-//!   "Full disks").
+//! - On a disk without a page for the tombstone table, the last quarter of the WAL's tombstone share
+//!   is for trims that free a page (docs/internals/store.md, "Tombstones").
 
 use ashlar_platform::planted::{PlantedBug, planted};
-use ashlar_proto::ids::{Version, VolumeId};
-use ashlar_proto::wire::{self, WriteOutcome};
+use ashlar_proto::ids::{BLOCKS_PER_PAGE, BlockRange, ChunkIndex, VolumeId};
+use ashlar_proto::wire::{self, BlockState, WriteOutcome};
 
-use crate::format::{ENTRY_BYTES, Superblock};
-use crate::store::api::{StoreCommand, StoreError, StoreReply};
+use crate::format::ENTRY_BYTES;
+use crate::store::api::{PullBlock, StoreCommand, StoreError, StoreReply};
 use crate::store::contents::Contents;
-use crate::store::contents::admission::{
-    admit_tombstone, admit_wal, tombstone_bytes, tombstone_bytes_max,
-};
+use crate::store::contents::admission::{admit_tombstone, admit_wal, logged_tombstones_max};
 use crate::store::device::Device;
+use crate::store::index::pages_of;
+use crate::store::index::replica::Replica;
 use crate::store::request::{Ack, Answer, Stop, range_is_valid, respond};
 
 pub(super) fn apply_trim(
@@ -39,8 +38,11 @@ pub(super) fn apply_trim(
         respond(out, tag, Ok(StoreReply::Written(WriteOutcome::Superseded)));
         return Stop::Done;
     }
-    if client && needs_backpressure(&device.superblock, contents, slot, trim.version) {
-        return Stop::Refuse(StoreError::NoSpace);
+    if contents.table.is_starved()
+        && contents.index.logged_tombstones > logged_tombstones_max(&contents.wal) / 4 * 3
+        && !frees_page(replica, trim)
+    {
+        return Stop::OutOfPages;
     }
     if let Err(stop) = admit_tombstone(contents, 1) {
         return stop;
@@ -67,25 +69,52 @@ pub(super) fn apply_trim(
     Stop::Done
 }
 
-/// Whether to refuse a client's trim because tombstone capacity is low. True once per new trim.
-fn needs_backpressure(
-    superblock: &Superblock,
+/// Whether a trim covers a whole page in which its class has data.
+fn frees_page(replica: &Replica, trim: &wire::Trim) -> bool {
+    let page = BLOCKS_PER_PAGE as u16;
+    let first = trim.range.first.next_multiple_of(page);
+    let end = trim.range.end() / page * page;
+    let stored = replica.chunks.get(trim.range.chunk.0);
+    let occupied = stored.map_or(0, |c| c.occupied(replica.class_of(trim.snapshot.0)));
+    first < end && occupied & pages_of(first, end) != 0
+}
+
+/// Extends tombstones beneath the newer data that a pull has just applied, in block order.
+///
+/// A source lists a tombstone only where it is visible, so the target gets one piece per gap
+/// between later writes. This joins the pieces again. It changes no read, and is skipped if the WAL
+/// has no room.
+pub(super) fn join_pulled_tombstones<'a>(
+    device: &Device,
     contents: &mut Contents,
-    slot: u32,
-    version: Version,
-) -> bool {
-    if tombstone_bytes(&contents.index, 1) <= tombstone_bytes_max(&contents.wal) / 4 * 3 {
-        return false;
+    (slot, number): (u32, u64),
+    chunk: ChunkIndex,
+    applied: impl Iterator<Item = &'a PullBlock>,
+) {
+    if !contents.stores_tombstones() || contents.index.tombstones == 0 {
+        return;
     }
-    let incarnation = superblock.incarnation;
-    let Some(replica) = contents.index.by_slot_mut(slot) else {
-        return false;
-    };
-    let new = version > replica.refused_trim
-        && version.epoch >= replica.header.fence
-        && replica.header.trusted == incarnation;
-    if new {
-        replica.refused_trim = version;
+    let data: Vec<&PullBlock> = applied.filter(|b| b.state == BlockState::Data).collect();
+    for run in data.chunk_by(|a, b| a.snapshot == b.snapshot && a.block + 1 == b.block) {
+        let (layer, first, count) = (run[0].snapshot, run[0].block, run.len() as u16);
+        let replica = contents.index.by_slot(slot);
+        let version = replica
+            .and_then(|r| {
+                r.trims
+                    .get(chunk.0, layer.0)?
+                    .split_at(first, first + count)
+            })
+            .filter(|version| run.iter().all(|b| b.version > *version));
+        if let Some(version) = version
+            && admit_tombstone(contents, 1).is_ok()
+            && contents.wal.admits(ENTRY_BYTES, 0, usize::MAX)
+        {
+            let range = BlockRange {
+                chunk,
+                first,
+                count,
+            };
+            contents.append_trim(device.now, slot, number, range, layer, version);
+        }
     }
-    new
 }

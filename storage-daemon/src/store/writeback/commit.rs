@@ -14,6 +14,7 @@ use crate::store::device::Device;
 use crate::store::index::{NO_PAGE, PageKey, PageRef};
 use crate::store::load::Load;
 use crate::store::space::reclaim::Reclaimer;
+use crate::store::tombstones::TombstoneTable;
 
 impl Pass {
     /// Commits pages as the budget allows. Returns true when all are done.
@@ -64,6 +65,7 @@ impl Pass {
         for &block in &self.pinned {
             contents.cache.unpin(block);
         }
+        TombstoneTable::on_pass_finished(contents);
         contents.wal.free_to(self.end);
         reclaimer.on_pass_finished(device.now);
         device.stats.write_backs += 1;

@@ -23,6 +23,7 @@ pub(super) mod page_plans;
 mod place;
 mod plan;
 pub(super) mod policy;
+mod purge;
 mod rewrite;
 mod tombstones;
 
@@ -236,6 +237,7 @@ impl Pass {
                     device.superblock.tail_sequence = b.sequence;
                     device.superblock.tail_chain = b.chain;
                 }
+                device.superblock.tombstones = contents.table.root();
                 // The sectors are durable, so the intent has become fact.
                 if let Some(root) = &mut device.superblock.checkpoint {
                     root.intent_frames = 0;

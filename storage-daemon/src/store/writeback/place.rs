@@ -28,7 +28,7 @@ pub(super) fn may_pack(contents: &Contents) -> bool {
         .iter()
         .flatten()
         .map(|r| r.packs.blocks());
-    contents.index.format_2
+    contents.index.format.has_packs()
         && packed.sum::<u64>() < PACKED_BLOCKS_MIN.max(contents.allocator.page_count().into())
 }
 

@@ -54,11 +54,10 @@ impl Pass {
             }
             self.planned += 1;
         }
-        self.plan_tombstones(&contents.index);
-        self.pages.sort();
         // Re-logged records may span several batches. Every superseding record so far is at or
         // below the last of them.
-        self.relog_tombstones(device, contents, out);
+        self.plan_tombstones(device, contents, out);
+        self.pages.sort();
         append_watermarks(device, contents, end, out);
         let marked = contents.wal.marker() >= end;
         if !marked {
@@ -89,7 +88,7 @@ impl Pass {
                 block,
             };
             match &record.kind {
-                RecordKind::Watermark { .. } => continue,
+                RecordKind::Watermark { .. } | RecordKind::Uncover(_) => continue,
                 RecordKind::Trim | RecordKind::TrimChunks(_) => {
                     self.touched.extend(
                         record

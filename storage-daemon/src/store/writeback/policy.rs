@@ -82,7 +82,7 @@ pub(crate) fn wal_is_filling(config: &StoreConfig, contents: &Contents) -> bool 
             .is_some_and(|b| b.sequence <= contents.wal.last_release())
     };
     let is_overreserved =
-        contents.index.format_2 && contents.allocator.reserved() > free && may_release();
+        contents.index.format.has_packs() && contents.allocator.reserved() > free && may_release();
     is_overreserved
         || contents.wal.used() > threshold
         || contents.wal.pages() > pages.max(PASS_PAGES_MAX as u64)

@@ -1,49 +1,100 @@
-//! Tombstones in write-back. They exist only in the WAL, so those of freed records are either
-//! purged or logged again.
+//! Tombstones in write-back. Those of freed records are purged, or moved to the tombstone table. A
+//! disk without a table, or without a page for it, logs them again.
 //!
 //! Invariants:
 //! - A pass erases the blocks under its tombstones from every layer of their class.
-//! - R9 allows purging a tombstone that is at or below `forget_below` and hides nothing that
-//!   outlives the pass.
-//! - A tombstone under a newer one of its class is redundant.
-//! - A run is logged again as one record, so `Trims::len` bounds the records.
+//! - Planning gives a kept tombstone its new backing. A purged one stays until the pass finishes.
+//! - The table gets all pending removals or none, so one WAL sequence tells which `Uncover` records
+//!   it includes. The records that caused them are at or below `wait`.
+//! - A run is logged again as one record, so `Trims::logged` bounds the records.
 
-use ashlar_platform::planted::{PlantedBug, planted};
-use ashlar_proto::ids::{BLOCKS_PER_CHUNK, BlockRange, ChunkIndex, Epoch, SnapshotNumber, Version};
-use smallvec::SmallVec;
+use std::collections::BTreeSet;
+
+use ashlar_platform::mutants::{PlantedBug, planted};
+use smallvec::smallvec;
 
 use super::Pass;
-use crate::format::{ENTRY_BYTES, Record, RecordKind, Superblock, bits};
+use super::purge::Verdict;
+use crate::format::{ENTRY_BYTES, bits};
 use crate::store::api::StoreCommand;
 use crate::store::contents::Contents;
 use crate::store::device::Device;
-use crate::store::index::chunk::ALL_LAYERS;
-use crate::store::index::replica::Replica;
-use crate::store::index::tombstones::Extent;
+use crate::store::index::reviews::ReviewAt;
+use crate::store::index::tombstones::{Extent, STORED};
 use crate::store::index::trims::RUN_CHUNKS;
 use crate::store::index::{Index, PageKey};
+use crate::store::tombstones::records::RecordList;
+
+/// A pass reviews spans until it has seen so many chunks, and pages beneath their tombstones.
+const REVIEW_COST_MAX: u32 = 8192;
 
 /// The tombstones of one layer of a chunk: (slot, layer, chunk).
 pub(super) type TrimKey = (u32, u32, u32);
 
 impl Pass {
-    /// Adds the tombstones of the freed records to every page beneath them.
-    pub(super) fn plan_tombstones(&mut self, index: &Index) {
-        for &(slot, layer, chunk) in &self.touched {
-            let Some(replica) = index.by_slot(slot) else {
-                continue;
-            };
-            let (Some(stored), Some(list)) =
-                (replica.chunks.get(chunk), replica.trims.get(chunk, layer))
-            else {
-                continue;
-            };
-            let class = replica.class_of(layer);
-            let occupied = stored.occupied(class.clone());
-            let freed = list.iter().filter(|e| e.batch <= self.end);
-            for (e, page) in
-                freed.flat_map(|e| bits(e.pages() & occupied).map(move |page| (e, page)))
+    /// Decides on the tombstones of the freed records, and on stored ones that are due for review.
+    pub(super) fn plan_tombstones(
+        &mut self,
+        device: &mut Device,
+        contents: &mut Contents,
+        out: &mut Vec<StoreCommand>,
+    ) {
+        let reviewed = self.select_reviews(&mut contents.index);
+        self.touched.extend(&reviewed);
+        let (index, superblock) = (&contents.index, &device.superblock);
+        let decide =
+            |key: &TrimKey| Verdict::of(index, superblock, *key, self.end, reviewed.contains(key));
+        let verdicts: Vec<Verdict> = self.touched.iter().filter_map(decide).collect();
+        for verdict in &verdicts {
+            self.erase_beneath(index, verdict);
+        }
+        if !(index.format.has_tombstone_table() && self.store(device, contents, &verdicts)) {
+            self.relog(device, contents, &verdicts, out);
+        }
+    }
+
+    /// The stored tombstones that are due, and those that a freed record may have superseded.
+    fn select_reviews(&self, index: &mut Index) -> BTreeSet<TrimKey> {
+        let mut keys = BTreeSet::new();
+        for &(slot, own, chunk) in &self.touched {
+            if let Some(replica) = index.by_slot(slot) {
+                let class = replica.trims.of(chunk, replica.class_of(own));
+                let others = class
+                    .filter(|(layer, list)| *layer != own && list.iter().any(Extent::is_stored));
+                keys.extend(others.map(|(layer, _)| (slot, layer, chunk)));
+            }
+        }
+        let mut cost = 0;
+        for replica in index.replicas.iter_mut().flatten() {
+            let now = replica.review_time();
+            while cost < REVIEW_COST_MAX
+                && let Some(span) = replica.trims.reviews.pop_due(now)
             {
+                cost += 1;
+                for (layer, chunk) in replica.trims.stored_in(span) {
+                    let stored = replica.chunks.get(chunk);
+                    let pages = stored.map_or(0, |c| c.occupied(replica.class_of(layer)));
+                    cost += 1 + pages.count_ones();
+                    keys.insert((replica.slot, layer, chunk));
+                }
+            }
+        }
+        keys
+    }
+
+    /// Adds the tombstones to every page beneath them.
+    fn erase_beneath(&mut self, index: &Index, verdict: &Verdict) {
+        let (slot, own, chunk) = verdict.key;
+        let found = index.by_slot(slot);
+        let Some((replica, stored)) = found.and_then(|r| Some((r, r.chunks.get(chunk)?))) else {
+            return;
+        };
+        let class = replica.class_of(own);
+        let occupied = stored.occupied(class.clone());
+        // The pass that stored a tombstone has applied it to its own layer.
+        let kept = verdict.kept.iter().map(|e| (e, e.is_stored()));
+        for (e, skips_own) in kept.chain(verdict.purged.iter().map(|e| (e, false))) {
+            for page in bits(e.pages() & occupied) {
                 for layer in stored.layers_of(page, class.clone()) {
                     let key = PageKey {
                         slot,
@@ -51,7 +102,8 @@ impl Pass {
                         layer,
                         page,
                     };
-                    if replica.placed_blocks(key) != 0 || self.pages.find(key).is_some() {
+                    let exists = replica.placed_blocks(key) != 0 || self.pages.find(key).is_some();
+                    if exists && !(skips_own && layer == own) {
                         self.pages.of(key).tombstones.push(*e);
                     }
                 }
@@ -59,182 +111,123 @@ impl Pass {
         }
     }
 
-    /// Logs the tombstones again that cannot be purged yet.
-    pub(super) fn relog_tombstones(
-        &self,
+    /// Queues the table's writes. Returns false, and changes no tombstone, if it lacks pages.
+    fn store(&mut self, device: &Device, contents: &mut Contents, verdicts: &[Verdict]) -> bool {
+        let Contents {
+            index,
+            allocator,
+            table,
+            wal,
+            ..
+        } = contents;
+        let mut list = RecordList::new(true);
+        if index.stored_tombstones() == 0 {
+            table.clear();
+            index.clear_removals();
+        }
+        for replica in index.replicas.iter().flatten() {
+            let removals = replica.trims.removals();
+            for (layer, chunk, e) in removals.filter(|_| !planted(PlantedBug::TableKeepsRemoved)) {
+                list.uncover((replica.header.replica, layer, chunk), e);
+            }
+        }
+        for verdict in verdicts {
+            let at = (verdict.replica, verdict.key.1, verdict.key.2);
+            for e in verdict.purged.iter().filter(|e| e.is_stored()) {
+                list.uncover(at, e);
+            }
+            for e in verdict.kept.iter().filter(|e| !e.is_stored()) {
+                list.trim(at, e);
+            }
+        }
+        if !table.make_room(allocator, list.records.len()) {
+            return false;
+        }
+        index.clear_removals();
+        for verdict in verdicts {
+            let (slot, layer, chunk) = verdict.key;
+            // `finish` forgets the tombstones of the freed batches.
+            index.edit_tombstones(slot, chunk, layer, |list| {
+                list.rebase(|e| match (has(&verdict.kept, e), has(&verdict.purged, e)) {
+                    (true, _) => STORED,
+                    (_, true) => self.end,
+                    _ => e.batch,
+                })
+            });
+            schedule_review(index, verdict, verdict.review);
+        }
+        if index.stored_tombstones() == 0 {
+            table.clear();
+        } else {
+            let sequence = wal.newest_sequence();
+            let writes = table.append(device, (index, allocator), list.records, sequence);
+            let writes = writes.into_iter().map(|(at, block)| (at, smallvec![block]));
+            self.writes.extend(writes);
+        }
+        true
+    }
 
+    /// Logs the kept tombstones and the pending removals of the freed records again. Stored
+    /// tombstones stay as they are.
+    fn relog(
+        &self,
         device: &mut Device,
         contents: &mut Contents,
+        verdicts: &[Verdict],
         out: &mut Vec<StoreCommand>,
     ) {
-        let touched: Vec<TrimKey> = self.touched.iter().copied().collect();
-        let span_of = |&(slot, layer, chunk): &TrimKey| (slot, layer, chunk / RUN_CHUNKS);
-        for span in touched.chunk_by(|a, b| span_of(a) == span_of(b)) {
-            let (slot, layer, _) = span[0];
-            let mut runs = Vec::new();
-            for &key in span {
-                let records = self.kept_tombstones(&contents.index, &device.superblock, key);
-                match &records[..] {
-                    [] => {}
-                    [whole]
-                        if contents.index.format_2
-                            && u32::from(whole.range.count) == BLOCKS_PER_CHUNK =>
-                    {
-                        join(&mut runs, whole)
-                    }
-                    _ => {
-                        contents
-                            .wal
-                            .make_room_for(device, records.len() * ENTRY_BYTES, out);
-                        let batch = contents.wal.next_sequence();
-                        let is_kept = |e: &Extent| {
-                            records
-                                .binary_search_by_key(&e.first, |r| r.range.first)
-                                .is_ok()
-                        };
-                        contents.index.edit_tombstones(slot, key.2, layer, |list| {
-                            list.rebase(self.end, batch, is_kept)
-                        });
-                        records
-                            .into_iter()
-                            .for_each(|record| contents.wal.push(record));
-                    }
-                }
+        let Contents { index, wal, .. } = contents;
+        let mut list = RecordList::new(index.format.has_chunk_trims());
+        for verdict in verdicts {
+            for e in verdict.kept.iter().filter(|e| !e.is_stored()) {
+                list.trim((verdict.replica, verdict.key.1, verdict.key.2), e);
             }
-            for run in runs {
-                contents.wal.make_room_for(device, run.encoded_bytes(), out);
-                let batch = contents.wal.next_sequence();
-                for (range, _) in run.ranges() {
-                    contents
-                        .index
-                        .edit_tombstones(slot, range.chunk.0, layer, |list| {
-                            list.rebase(self.end, batch, |_| true)
-                        });
-                }
-                contents.wal.push(run);
+            if verdict.kept.iter().any(Extent::is_stored) {
+                schedule_review(index, verdict, verdict.review);
+            }
+            if verdict.purged.iter().any(Extent::is_stored) {
+                schedule_review(index, verdict, Some(ReviewAt::Wake));
             }
         }
-    }
-
-    /// A record for each tombstone of a freed record that must stay, in block order.
-    fn kept_tombstones(
-        &self,
-        index: &Index,
-        superblock: &Superblock,
-        key: TrimKey,
-    ) -> SmallVec<[Record; 1]> {
-        let (slot, layer, chunk) = key;
-        let Some((replica, list)) = index
-            .by_slot(slot)
-            .and_then(|r| Some((r, r.trims.get(chunk, layer)?)))
-        else {
-            return SmallVec::new();
-        };
-        // A rebuild may still deliver older blocks to this replica or its ancestors.
-        let below = match replica.header.rebuild_epoch {
-            Epoch(0) if !index.inherits_unsettled(slot, ChunkIndex(chunk), superblock) => {
-                replica.forget_below
+        for replica in index.replicas.iter().flatten() {
+            let removals = replica.trims.removals();
+            for (layer, chunk, e) in removals.filter(|(_, _, e)| e.batch <= self.end) {
+                list.uncover((replica.header.replica, layer, chunk), e);
             }
-            _ => Version::ZERO,
-        };
-        // Classes above count as well: until all replicas have one list, an older block may bear a
-        // higher number.
-        let class = replica.class_of(layer);
-        let held = replica
-            .chunks
-            .get(chunk)
-            .into_iter()
-            .flat_map(|c| c.held(ALL_LAYERS));
-        let others = held.filter(|(layer, _)| !class.contains(layer));
-        let occupied = others.fold(index.inherited_pages(slot, chunk), |all, (_, pages)| {
-            all | pages
-        });
-        let shadows = replica
-            .trims
-            .shadowed(chunk, layer..=layer)
-            .any(|(_, batch)| batch > self.end);
-        let is_kept = |e: &&Extent| {
-            let is_settled = e.version <= below
-                && e.pages() & occupied == 0
-                && !self.hides_later_record(index, replica, key, e);
-            let is_needed = shadows || !(is_settled || is_superseded(replica, key, e));
-            is_needed && !planted(PlantedBug::TombstonesForgotten)
-        };
-        let kept = list.iter().filter(|e| e.batch <= self.end).filter(is_kept);
-        kept.map(|e| Record {
-            replica: replica.header.replica,
-            range: BlockRange {
-                chunk: ChunkIndex(chunk),
-                first: e.first,
-                count: e.end - e.first,
-            },
-            layer: SnapshotNumber(layer),
-            version: e.version,
-            kind: RecordKind::Trim,
-        })
-        .collect()
-    }
-
-    /// Whether a tombstone hides a block that a batch after this pass logged in another layer.
-    fn hides_later_record(
-        &self,
-        index: &Index,
-        replica: &Replica,
-        (slot, own, chunk): TrimKey,
-        e: &Extent,
-    ) -> bool {
-        let logged = replica
-            .chunks
-            .get(chunk)
-            .into_iter()
-            .flat_map(|c| c.logged())
-            .filter(|(layer, _)| *layer != own);
-        let mut keys = logged.flat_map(|(layer, pages)| {
-            bits(pages & e.pages()).map(move |page| PageKey {
-                slot,
-                chunk,
-                layer,
-                page,
-            })
-        });
-        keys.any(|key| {
-            index.pages.get(&key).is_some_and(|page| {
-                let covered = bits(page.written())
-                    .filter(|at| (e.first..e.end).contains(&key.block(*at).block));
-                covered
-                    .filter_map(|at| page.get(at))
-                    .any(|o| o.batch > self.end && o.version < e.version)
-            })
-        })
+        }
+        let chunk_of = |r: &crate::format::Record| (r.replica, r.layer, r.range.chunk, r.is_trim());
+        // The ranges of a chunk go to one batch, so that adjacent ones can join.
+        for records in list.records.chunk_by(|a, b| chunk_of(a) == chunk_of(b)) {
+            wal.make_room_for(device, records.len() * ENTRY_BYTES + 8, out);
+            let (first, batch) = (&records[0], wal.next_sequence());
+            let (slot, layer) = (index.by_number[&first.replica], first.layer.0);
+            let is_listed = |e: &Extent| {
+                let found = records.binary_search_by_key(&e.first, |r| r.range.first);
+                found.is_ok()
+            };
+            let backing = |e: &Extent| if is_listed(e) { batch } else { e.batch };
+            for chunk in first.ranges().map(|(range, _)| range.chunk.0) {
+                if first.is_trim() {
+                    index.edit_tombstones(slot, chunk, layer, |list| list.rebase(backing));
+                } else {
+                    index.edit_trims(slot, |trims| {
+                        trims.edit_removals(chunk, layer, |list| list.rebase(backing))
+                    });
+                }
+            }
+            records.iter().for_each(|record| wal.push(record.clone()));
+        }
     }
 }
 
-/// Whether newer tombstones of the same class cover all of one.
-fn is_superseded(replica: &Replica, (_, layer, chunk): TrimKey, e: &Extent) -> bool {
-    let mut block = e.first;
-    while block < e.end {
-        match replica.trims.newest(chunk, replica.class_of(layer), block) {
-            Some((_, newer)) if newer.version > e.version => block = newer.end,
-            _ => return false,
-        }
-    }
-    true
+/// Whether a list in block order has a tombstone.
+fn has(list: &[Extent], e: &Extent) -> bool {
+    list.binary_search_by_key(&e.first, |e| e.first).is_ok()
 }
 
-/// Adds the trim of a whole chunk to the runs of lower chunks in its span.
-fn join(runs: &mut Vec<Record>, whole: &Record) {
-    for run in runs.iter_mut() {
-        let bit = whole.range.chunk.0 - run.range.chunk.0;
-        if let RecordKind::TrimChunks(chunks) = &mut run.kind
-            && run.version.epoch == whole.version.epoch
-            && run.version.sequence.0.checked_add(bit.into()) == Some(whole.version.sequence.0)
-        {
-            *chunks |= 1 << bit;
-            return;
-        }
+fn schedule_review(index: &mut Index, verdict: &Verdict, at: Option<ReviewAt>) {
+    let (slot, _, chunk) = verdict.key;
+    if let Some((replica, at)) = index.by_slot_mut(slot).zip(at) {
+        replica.trims.reviews.schedule(chunk / RUN_CHUNKS, at);
     }
-    runs.push(Record {
-        kind: RecordKind::TrimChunks(1),
-        ..whole.clone()
-    });
 }

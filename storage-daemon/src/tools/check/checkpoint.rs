@@ -86,7 +86,7 @@ impl Chain {
 }
 
 impl<I: Image + ?Sized> Check<'_, I> {
-    pub(super) fn checkpoint(&mut self) {
+    pub(super) fn checkpoint(&mut self, table: &BTreeSet<u32>) {
         let Some(root) = self.superblock.checkpoint else {
             return;
         };
@@ -110,6 +110,11 @@ impl<I: Image + ?Sized> Check<'_, I> {
         {
             self.report.problem(format!(
                 "page {page} holds both data and the index checkpoint"
+            ));
+        }
+        for page in chain.pages.intersection(table) {
+            self.report.problem(format!(
+                "page {page} holds both the tombstone table and the index checkpoint"
             ));
         }
         for key in chain.chunks.keys() {

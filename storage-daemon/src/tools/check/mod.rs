@@ -8,6 +8,7 @@
 
 mod checkpoint;
 mod sectors;
+mod tombstones;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -94,6 +95,8 @@ pub struct CheckReport {
     pub packed_pages: u64,
     /// Of the free pages, those that hold the index checkpoint.
     pub checkpoint_pages: u64,
+    /// Of the free pages, those that hold the tombstone table.
+    pub tombstone_pages: u64,
 }
 
 impl CheckReport {
@@ -152,7 +155,8 @@ pub fn check_image(image: &(impl Image + ?Sized), data: bool) -> CheckReport {
     check.log();
     check.sectors();
     check.ownership();
-    check.checkpoint();
+    let table = check.tombstones();
+    check.checkpoint(&table);
     check.report
 }
 
@@ -372,7 +376,12 @@ impl<I: Image + ?Sized> Check<'_, I> {
         record: &crate::format::Record,
         suspects: &mut Vec<(u64, String)>,
     ) {
-        if record.is_trim() || matches!(record.kind, RecordKind::Watermark { .. }) {
+        if record.is_trim()
+            || matches!(
+                record.kind,
+                RecordKind::Watermark { .. } | RecordKind::Uncover(_)
+            )
+        {
             return;
         }
         let per_page = BLOCKS_PER_PAGE as u16;
@@ -453,8 +462,8 @@ impl fmt::Display for CheckReport {
         )?;
         writeln!(
             f,
-            "{} packs; {} pages of index checkpoint",
-            self.packed_pages, self.checkpoint_pages
+            "{} packs; {} pages of index checkpoint, {} of tombstones",
+            self.packed_pages, self.checkpoint_pages, self.tombstone_pages
         )?;
         if !self.clean {
             writeln!(

@@ -261,7 +261,8 @@ impl Harness {
         let report = storage_daemon::check::check_image(&self.disk.current, true);
         assert!(report.sound(), "{context}: {:#?}", report.problems);
         let stats = self.store.stats();
-        let pages = report.owned_pages + report.logged_pages;
+        let pages =
+            report.owned_pages + report.logged_pages + report.tombstone_pages.saturating_sub(16);
         assert_eq!(
             pages * PAGE_SIZE as u64,
             stats.used_bytes - stats.reserved_bytes,
@@ -333,7 +334,7 @@ impl Harness {
     pub fn check_digests(&mut self, chunks: u32, context: &str) {
         let before = self.store.stats();
         let digests = self.digests();
-        for chunk in (0..chunks).filter(|_| before.format == 2) {
+        for chunk in (0..chunks).filter(|_| before.format >= 2) {
             let listed = storage_daemon::format::Fingerprint::of_entries(&self.entries(chunk));
             // Write-back may have purged tombstones in between.
             if before.tombstones == 0 || before.write_backs == self.store.stats().write_backs {

@@ -288,6 +288,9 @@ impl TestDisk {
 /// A seed with which a disk of format 1 keeps that format.
 pub const FORMAT_1_SEED: u64 = 3;
 
+/// A seed with which a disk migrates no further than format 2.
+pub const FORMAT_2_SEED: u64 = 5;
+
 pub const VOLUME: VolumeId = VolumeId([7; 16]);
 
 pub fn options(size_bytes: u64, log_bytes: u64) -> FormatOptions {
@@ -337,7 +340,7 @@ impl Harness {
     }
 
     /// With an even seed requests may come between any two pages of write-back. The seed also chooses
-    /// the sector size, and three seeds of four migrate the disk to format 2.
+    /// the sector size, and the format: of eight seeds, two keep 1, one allows 2, and five allow 3.
     pub fn start_with(mut config: StoreConfig, disk: TestDisk, boot: u8, seed: u64) -> Self {
         if seed.is_multiple_of(2) {
             config.write_back_slice_pages = 1;
@@ -348,8 +351,10 @@ impl Harness {
         }
         let now = Time(1_000_000);
         let mut store = Store::open(config, disk.current.length as u64, [boot; 16], now);
-        if seed % 4 != FORMAT_1_SEED {
+        if seed % 8 == FORMAT_2_SEED {
             store.allow_format_2();
+        } else if seed % 4 != FORMAT_1_SEED {
+            store.allow_format_3();
         }
         let mut h = Self {
             store,

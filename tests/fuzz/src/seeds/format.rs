@@ -436,8 +436,25 @@ pub fn page_metadata() -> Vec<Vec<u8>> {
         vec![free, owned],
         slots.into(),
         pack_and_frame(&sector.blocks),
+        vec![tombstone_block()],
     ]
     .concat()
+}
+
+/// The used part of a block of the tombstone table, with every kind of record.
+fn tombstone_block() -> Vec<u8> {
+    use format::RecordKind as K;
+    let records = [K::Trim, K::TrimChunks(5), K::Uncover(3)].map(|kind| format::Record {
+        replica: 9,
+        range: BlockRange::new(ChunkIndex(2), 0, 1024).expect("a whole chunk"),
+        layer: SnapshotNumber(3),
+        version: version(6),
+        kind,
+    });
+    let mut block = vec![0; format::IO_BLOCK];
+    format::encode_table_block(&mut block, &records, 0, 7, 0x5a17);
+    block.truncate(format::TABLE_HEADER_BYTES + 3 * 48);
+    block
 }
 
 /// A pack sector, and the body of a checkpoint frame with every kind of entry.
@@ -517,6 +534,7 @@ pub fn superblock() -> Vec<Vec<u8>> {
         next_replica: 10,
         format: 1,
         checkpoint: None,
+        tombstones: None,
         geometry: format::Geometry::plan(64 << 20, Some(1 << 20), Some(4)).expect("large enough"),
     };
     // A size, the bytes of the log and the number of slots, too.
@@ -528,7 +546,8 @@ pub fn superblock() -> Vec<Vec<u8>> {
     ]
     .concat();
     let grown = format::Superblock {
-        format: format::FORMAT_2,
+        format: format::FORMAT_3,
+        tombstones: Some(format::TableRoot::new(2, 17, 12, 8)),
         checkpoint: Some(format::CheckpointRoot {
             first_page: 1,
             frames: 3,

@@ -36,7 +36,7 @@ fn record(u: &mut Unstructured<'_>) -> Result<Option<Record>> {
     let Some(mut range) = BlockRange::new(ChunkIndex(u.arbitrary()?), first, count) else {
         return Ok(None);
     };
-    let kind = match below(u, 8) {
+    let kind = match below(u, 9) {
         0 => RecordKind::Data((0..count).map(|n| n ^ first).collect()),
         1 => RecordKind::Redirect {
             physical: u.arbitrary()?,
@@ -50,6 +50,7 @@ fn record(u: &mut Unstructured<'_>) -> Result<Option<Record>> {
             (range.first, range.count) = (0, 1024);
             RecordKind::TrimChunks(u.arbitrary()?)
         }
+        8 => RecordKind::Uncover(1),
         _ => RecordKind::Watermark {
             forget_below: version(u)?,
             highest: version(u)?,

@@ -1,9 +1,11 @@
-//! Sectors, checkpoint frames and replica slot headers: as they are, and with right checksums.
+//! Sectors, checkpoint frames, tombstone blocks and replica slot headers: as they are, and with right
+//! checksums.
 
 use crate::{put, seal};
 use storage_daemon::format::{
     BODY_BYTES_MAX, ChainReader, CheckpointRoot, FRAME_HEADER_BYTES, FrameBuilder, FrameHeader,
-    PageSector, ReplicaHeader, SLOT_BYTES, Sector, StoredState,
+    IO_BLOCK, PageSector, ReplicaHeader, SLOT_BYTES, Sector, StoredState, TableReader, TableRoot,
+    encode_table_block,
 };
 
 const SALT: u32 = 0x5a17;
@@ -74,6 +76,24 @@ fn checkpoint_frame(entries: &[u8]) {
     }
 }
 
+fn tombstone_block(bytes: &[u8]) {
+    let decode = |block: &[u8]| {
+        let checksum = u32::from_le_bytes([block[8], block[9], block[10], block[11]]);
+        TableReader::new(TableRoot::new(PAGE, 1, checksum, 0), SALT, u32::MAX)?.accept(block)
+    };
+    let mut block = bytes.to_vec();
+    block.resize(IO_BLOCK, 0);
+    put(&mut block, 0, b"ATMB");
+    put(&mut block, 4, &SALT.to_le_bytes());
+    seal(&mut block, 8);
+    if let Ok(records) = decode(&block) {
+        assert!(records.iter().all(|record| record.ranges().count() > 0));
+        let mut again = vec![0; IO_BLOCK];
+        encode_table_block(&mut again, &records, 0, PAGE, SALT);
+        assert_eq!(decode(&again), Ok(records));
+    }
+}
+
 pub fn fuzz(bytes: &[u8]) {
     page(bytes);
     slot(bytes);
@@ -94,4 +114,5 @@ pub fn fuzz(bytes: &[u8]) {
     seal(&mut sealed, 8);
     pack(&sealed);
     checkpoint_frame(bytes);
+    tombstone_block(bytes);
 }

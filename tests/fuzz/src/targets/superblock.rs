@@ -4,7 +4,8 @@ use crate::{put, seal};
 use arbitrary::Unstructured;
 use ashlar_proto::ids::{BLOCK_SIZE, PAGE_SIZE};
 use storage_daemon::format::{
-    FORMAT_2, FORMAT_VERSION, Geometry, PAGE_SECTOR_BYTES, SLOT_BYTES, Superblock, check_version,
+    FORMAT_2, FORMAT_3, FORMAT_VERSION, Geometry, PAGE_SECTOR_BYTES, SLOT_BYTES, Superblock,
+    check_version,
 };
 
 /// Nothing overlaps, and everything is on the disk.
@@ -47,9 +48,11 @@ pub fn fuzz(bytes: &[u8]) {
     check(&sealed);
     let version = u16::from_le_bytes([sealed[8], sealed[9]]);
     assert_eq!(check_version(version).is_ok(), version == FORMAT_VERSION);
-    put(&mut sealed, 8, &FORMAT_2.to_le_bytes());
-    seal(&mut sealed, 12);
-    check(&sealed);
+    for format in [FORMAT_2, FORMAT_3] {
+        put(&mut sealed, 8, &format.to_le_bytes());
+        seal(&mut sealed, 12);
+        check(&sealed);
+    }
     put(&mut sealed, 8, &FORMAT_VERSION.to_le_bytes());
     seal(&mut sealed, 12);
     let found = check(&sealed);

@@ -206,7 +206,7 @@ fn every_process_is_replaced_under_io_and_then_nothing_goes_back() {
     let disk = cluster.dir().join("disks/daemon-2-disk-1.img");
     wait_until("the disk to migrate", LIMIT, || {
         let superblock = storage_daemon::inspect::inspect(&disk).ok()?.superblock?;
-        (superblock.format == 2 && superblock.checkpoint_frames > 0).then_some(())
+        (superblock.format == 3 && superblock.checkpoint_frames > 0).then_some(())
     });
     let last = writer.stop();
     let mut client = NbdClient::connect_unix(export.socket(), "v").unwrap();
