@@ -246,8 +246,7 @@ pub enum ClientOp {
     Flush,
     /// The same for the owner's own sake. It says nothing of a loss (R5), so that the next `Flush` does.
     Persist,
-    /// Discards whole blocks; partial blocks at the edges keep their data. This is advice: where replicas have little room to
-    /// remember it nothing happens. Who needs the zeroes writes them.
+    /// Discards whole blocks; partial blocks at the edges keep their data.
     Trim {
         /// First byte.
         offset: u64,

@@ -9,9 +9,7 @@ mod ops;
 mod read;
 mod retention;
 mod rmw;
-mod trim;
 mod write;
-mod zero_fill;
 
 pub use block_status::StatusTracker;
 pub use flush::{FlushTracker, FlushWaiter};
@@ -20,4 +18,3 @@ pub use ops::ClientOps;
 pub use read::{ReadDeps, ReadTracker};
 pub use retention::TombstonePins;
 pub use write::{WriteDeps, WriteFault, WriteOwner, WriteTracker};
-pub use zero_fill::{ZeroFiller, zeroes};

@@ -22,7 +22,6 @@ use super::block_write::{BlockWrite, Body};
 use super::flush::FlushTracker;
 use super::ops::ClientOps;
 use super::rmw::PartialWrites;
-use super::trim::TrimBackoff;
 use crate::engine::api::{ClientError, ReadSegments};
 use crate::engine::common::{Context, Key, PeerId, PeerSet, Slab, VersionWindow};
 use crate::engine::replicas::{Group, Purpose, ReplicaSet, WriteTag};
@@ -55,8 +54,6 @@ pub enum WriteFault {
 pub enum WriteOwner {
     /// A part of a client request.
     Op(Key),
-    /// A part of a write-zeroes request that is written as data.
-    ZeroFill(Key),
     /// The second half of a read-modify-write.
     Rmw(Key),
     /// The replay of a retained write (R5).
@@ -183,8 +180,6 @@ pub struct WriteTracker {
     /// The snapshot number that new writes carry.
     layer: SnapshotNumber,
     partial: PartialWrites,
-    /// One for each group.
-    trim_backoff: Vec<TrimBackoff>,
     trims_submitted: u64,
     backlog_writes: usize,
     backlog_bytes: u64,
@@ -199,13 +194,8 @@ impl WriteTracker {
         self.layer = layer;
     }
 
-    pub fn resize_groups(&mut self, groups: usize) {
-        self.trim_backoff.resize_with(groups, TrimBackoff::default);
-    }
-
     /// Assigns the writes to their chunks' new groups (G2).
     pub fn split_groups(&mut self, cx: &Context) {
-        self.trim_backoff = cx.split_group_state(&self.trim_backoff);
         for (_, slot) in self.slots.iter_mut() {
             slot.write.group = cx.group_of(slot.write.range.chunk);
         }
@@ -273,12 +263,6 @@ impl WriteTracker {
         })
     }
 
-    pub(super) fn zero_fills_in_flight(&self) -> usize {
-        in_flight(&self.slots)
-            .filter(|s| matches!(s.owner, WriteOwner::ZeroFill(_)))
-            .count()
-    }
-
     /// Whether a write's data was corrupted in memory.
     pub fn is_corrupt(&self, key: Key) -> bool {
         self.slots.get(key).is_some_and(Slot::is_corrupt)
@@ -304,23 +288,12 @@ impl WriteTracker {
         self.submit(deps.cx, deps.replicas, owner, write, durable);
     }
 
-    /// Trims whole blocks as a new part of `op`. Returns false, and does nothing, if the group has
-    /// no space for tombstones.
-    pub fn try_trim(
-        &mut self,
-        deps: &mut WriteDeps<'_>,
-        op: Key,
-        range: BlockRange,
-        durable: bool,
-    ) -> bool {
-        let backoff = &mut self.trim_backoff[deps.cx.group_of(range.chunk)];
-        let Some(version) = backoff.admit(deps.cx, &mut self.versions) else {
-            return false;
-        };
+    /// Trims whole blocks as a new part of `op`.
+    pub fn trim(&mut self, deps: &mut WriteDeps<'_>, op: Key, range: BlockRange, durable: bool) {
+        let version = self.versions.allocate(deps.cx.epoch());
         deps.ops.add_part(op);
         let write = self.new_write(deps.cx, range, version, Body::Trim);
         self.submit(deps.cx, deps.replicas, WriteOwner::Op(op), write, durable);
-        true
     }
 
     /// Queues a write of less than one block. See [`Self::next_partial_read`].
@@ -501,13 +474,10 @@ impl WriteTracker {
             return Ok(());
         };
         let g = slot.write.group;
+        // Daemons of older releases reject each trim once when their tombstone space is low.
         if slot.write.is_trim() && !slot.responses.retried.contains(peer) {
             slot.responses.retried.insert(peer);
             slot.responses.sent.remove(peer);
-            if self.trim_backoff[g].on_rejected(deps.cx.now(), slot.write.version) {
-                tracing::warn!(volume = %deps.cx.volume(), disk = %deps.replicas.peer(peer).disk(),
-                    "replica has little room for tombstones; discards are ignored until it has more free space");
-            }
             slot.send(deps.cx, deps.replicas, tag.slot);
             Ok(())
         } else if deps.replicas.group(g).in_sync().contains(peer) {
@@ -591,7 +561,6 @@ impl WriteTracker {
         let (owner, bytes) = (slot.owner, slot.write.memory_bytes());
         let (g, range, version) = (slot.write.group, slot.write.range, slot.write.version);
         self.partial.on_write_ended(range);
-        self.trim_backoff[g].on_acknowledged(version);
         if slot.write.is_trim() {
             deps.flushes.count_trimmed(range.count);
         }
@@ -624,7 +593,7 @@ impl WriteTracker {
         } else {
             self.slots.remove(key);
         }
-        if matches!(owner, WriteOwner::Op(_) | WriteOwner::ZeroFill(_)) {
+        if matches!(owner, WriteOwner::Op(_)) {
             self.partial.on_overwritten(range, version);
         }
         self.complete(deps.cx, deps.ops, owner, error);
@@ -694,7 +663,7 @@ impl WriteTracker {
     ) {
         self.settled = true;
         match owner {
-            WriteOwner::Op(op) | WriteOwner::ZeroFill(op) => ops.complete_part(cx, op, error),
+            WriteOwner::Op(op) => ops.complete_part(cx, op, error),
             WriteOwner::Rmw(key) => {
                 if let Some(op) = self.partial.finish(key) {
                     ops.complete_part(cx, op, error);

@@ -20,7 +20,7 @@ use crate::engine::common::{Context, PeerId, PeerSet, Phase, VersionWindow};
 use crate::engine::io::{FlushTracker, WriteTracker};
 use crate::engine::replicas::{Peer, Purpose, ReplicaSet};
 
-/// Replicas have limited space for tombstones, so this many trims raise the floor early.
+/// Replicas keep tombstones in memory until the floor passes them, so this many trims raise the floor early.
 const TRIMS_MAX: u64 = 64;
 /// The shortest interval between such early raises.
 const TRIMS_INTERVAL: Duration = Duration::from_secs(1);

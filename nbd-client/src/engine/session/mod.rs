@@ -35,9 +35,7 @@ use ashlar_proto::ids::VolumeId;
 
 use super::api::{SessionCommand, SessionConfig, SessionEvent, SessionStats, StopReason};
 use super::common::{Context, Phase, Role};
-use super::io::{
-    ClientOps, FlushTracker, ReadLease, ReadTracker, StatusTracker, WriteTracker, ZeroFiller,
-};
+use super::io::{ClientOps, FlushTracker, ReadLease, ReadTracker, StatusTracker, WriteTracker};
 use super::membership::{FloorRaiser, Opener, Reconfiguration, SnapshotSwitch};
 use super::repair::{Rebuilder, Reconciler, Scrubber, power_loss};
 use super::replicas::ReplicaSet;
@@ -92,7 +90,6 @@ pub struct Session {
 
     ops: ClientOps,
     writes: WriteTracker,
-    zero_fill: ZeroFiller,
     flushes: FlushTracker,
     reads: ReadTracker,
     status: StatusTracker,
@@ -118,7 +115,6 @@ impl Session {
             replicas: ReplicaSet::new(config.session_number),
             ops: ClientOps::default(),
             writes: WriteTracker::default(),
-            zero_fill: ZeroFiller::default(),
             flushes: FlushTracker::new(config.untold_loss),
             reads: ReadTracker::default(),
             status: StatusTracker::default(),

@@ -1,14 +1,17 @@
 //! Client requests: their dispatch to the data path, and the effects of completed writes.
 
-use ashlar_proto::ids::CHUNK_SIZE;
+use ashlar_proto::ids::{BLOCK_SIZE, CHUNK_SIZE};
 use ashlar_proto::wire::{MAX_PAYLOAD, Payload, payload_len};
+use bytes::Bytes;
 
 use super::{Session, read_deps, write_deps};
 use crate::engine::api::{ClientOp, ClientRequest};
 use crate::engine::common::blocks::{slice_payload, split};
 use crate::engine::common::{Key, PeerId, Phase};
-use crate::engine::io::{FlushWaiter, WriteFault, WriteOwner, zeroes};
+use crate::engine::io::{FlushWaiter, WriteFault, WriteOwner};
 use crate::engine::replicas::WriteTag;
+
+static ZEROES: [u8; BLOCK_SIZE] = [0; BLOCK_SIZE];
 
 impl Session {
     pub(super) fn on_client_request(&mut self, request: ClientRequest) {
@@ -59,8 +62,6 @@ impl Session {
     fn write(&mut self, op: Key, offset: u64, data: &Payload, fua: bool) {
         let end = offset + payload_len(data) as u64;
         self.cx.stats.written_bytes += end - offset;
-        self.zero_fill
-            .expedite(&mut self.writes, write_deps!(self), offset, end);
         let expects_flush = self.flushes.predict_flush() && self.writes.is_empty();
         let durable = fua || expects_flush;
         for piece in split(offset, end, MAX_PAYLOAD as u64) {
@@ -77,24 +78,17 @@ impl Session {
         }
     }
 
-    /// Trims whole blocks (R9). With `must_zero`, bytes that cannot be trimmed are overwritten.
+    /// Trims whole blocks (R9). With `must_zero`, partial blocks at the edges are overwritten.
     fn trim(&mut self, op: Key, offset: u64, length: u64, fua: bool, must_zero: bool) {
         for piece in split(offset, offset + length, CHUNK_SIZE) {
-            let trimmed = piece.is_aligned
-                && self
-                    .writes
-                    .try_trim(write_deps!(self), op, piece.range(), fua);
-            if trimmed || !must_zero {
-                continue;
-            }
-            self.ops.add_part(op);
             if piece.is_aligned {
-                self.zero_fill.enqueue(op, piece, fua);
-            } else {
-                self.write_partial(op, piece.offset, zeroes(piece.length), fua);
+                self.writes.trim(write_deps!(self), op, piece.range(), fua);
+            } else if must_zero {
+                self.ops.add_part(op);
+                let zeroes = Bytes::from_static(&ZEROES[..piece.length as usize]);
+                self.write_partial(op, piece.offset, Payload::from_iter([zeroes]), fua);
             }
         }
-        self.zero_fill.poll(&mut self.writes, write_deps!(self));
     }
 
     fn write_partial(&mut self, op: Key, offset: u64, patch: Payload, durable: bool) {
@@ -169,7 +163,6 @@ impl Session {
     pub(super) fn poll_blocked_io(&mut self) {
         self.reads.poll(read_deps!(self));
         self.reads.start_partial_writes(read_deps!(self));
-        self.zero_fill.poll(&mut self.writes, write_deps!(self));
     }
 
     pub(super) fn has_active_requests(&self) -> bool {

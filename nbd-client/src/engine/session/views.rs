@@ -126,7 +126,6 @@ impl Session {
     /// Sizes the components' per-group state to match the replica set.
     pub(super) fn resize_groups(&mut self) {
         let groups = self.replicas.groups().len();
-        self.writes.resize_groups(groups);
         self.reconciler.resize_groups(groups);
         self.rebuilder.resize_groups(groups);
     }

@@ -285,7 +285,7 @@ fn a_volume_is_opened_although_disks_have_no_room_for_what_they_lack() {
 }
 
 #[test]
-fn a_replica_that_can_remember_few_more_trims_has_the_same_as_the_others() {
+fn the_trim_warning_of_an_older_daemon_costs_no_replica_and_no_discard() {
     const DONE: Result<ClientReply, ClientError> = Ok(ClientReply::Done);
     let mut w = World::new(44, 3, 1, 2);
     let c = w.open(|_| {});
@@ -306,33 +306,21 @@ fn a_replica_that_can_remember_few_more_trims_has_the_same_as_the_others() {
     assert!(tags.iter().all(|tag| w.answer(c, *tag) == DONE));
     assert_eq!(in_sync(&w), [true; 3]);
     assert_eq!(blocks(&w).keys().next(), Some(&(0, 2)));
-    // Now a discard has no effect...
-    let tag = w.submit(c, trim(2));
-    assert_eq!(w.answer(c, tag), DONE);
-    w.run_for(Duration::from_millis(100));
-    assert_eq!(stamp_at(&mut w, c, 2 * 8), before);
-    // ...and zeroes are data.
-    let tag = w.submit(
-        c,
-        ClientOp::WriteZeroes {
-            offset: 3 * 4096 + 512,
-            length: 9 << 20,
-            fua: false,
-        },
-    );
-    assert_eq!(w.answer(c, tag), DONE);
-    assert_eq!(in_sync(&w), [true; 3]);
-    assert_eq!(blocks(&w).len(), 2 + (9 << 20) / 4096);
-    assert_eq!(stamp_at(&mut w, c, 3 * 8), before);
-    assert_eq!(stamp_at(&mut w, c, 3 * 8 + 1), 0);
-    // One that tries finds room again.
-    w.disks[1].few_trims = false;
-    w.run_for(Duration::from_secs(11));
-    for block in [2, 3] {
-        let tag = w.submit(c, trim(block));
+    // Later discards and zeroes take effect too.
+    let zeroes = ClientOp::WriteZeroes {
+        offset: 3 * 4096 + 512,
+        length: 9 << 20,
+        fua: false,
+    };
+    for op in [trim(2), zeroes] {
+        let tag = w.submit(c, op);
         assert_eq!(w.answer(c, tag), DONE);
     }
-    assert_eq!(blocks(&w).keys().next(), Some(&(0, 4)));
+    assert_eq!(in_sync(&w), [true; 3]);
+    assert_eq!(blocks(&w).len(), 2, "the partial blocks at the edges");
+    assert_eq!(stamp_at(&mut w, c, 2 * 8), 0);
+    assert_eq!(stamp_at(&mut w, c, 3 * 8), before);
+    assert_eq!(stamp_at(&mut w, c, 3 * 8 + 1), 0);
 }
 
 /// After an exclusion writes in flight are sent to all again. A replica whose process ended meanwhile does not know that it refused this one.
@@ -361,40 +349,6 @@ fn a_trim_that_is_sent_anew_may_be_refused_once_more() {
     w.metadata_back();
     assert_eq!(w.answer(c, tag), Ok(ClientReply::Done));
     assert_eq!(in_sync(&w), [false, true, true]);
-}
-
-/// Their client may have given them up, sent them again, and written since.
-#[test]
-fn zeroes_that_wait_their_turn_do_not_undo_a_later_write() {
-    const DONE: Result<ClientReply, ClientError> = Ok(ClientReply::Done);
-    let mut w = World::new(47, 3, 1, 2);
-    let c = w.open(|_| {});
-    w.disks[1].few_trims = true;
-    let discard = w.submit(
-        c,
-        ClientOp::Trim {
-            offset: 0,
-            length: 4096,
-            fua: false,
-        },
-    );
-    assert_eq!(w.answer(c, discard), DONE);
-    let zeroes = w.submit(
-        c,
-        ClientOp::WriteZeroes {
-            offset: 0,
-            length: 12 << 20,
-            fua: false,
-        },
-    );
-    // A whole block near their end, and a part of the next one.
-    let sector = (10 << 20) / 512;
-    let last = write_done(&mut w, c, sector, 9);
-    assert_eq!(w.answer(c, zeroes), DONE);
-    assert_eq!(stamp_at(&mut w, c, sector), last);
-    assert_eq!(stamp_at(&mut w, c, sector + 8), last);
-    assert_eq!(stamp_at(&mut w, c, sector + 9), 0);
-    assert_eq!(w.contents(0), w.contents(1));
 }
 
 /// With too few replicas a write waits for a rebuild, whose target gets it from the others. These lose it with the power, and have no room for it any more.
