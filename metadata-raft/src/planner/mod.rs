@@ -41,6 +41,11 @@ pub trait DiskView {
     fn offline_for(&self, _disk: DiskId) -> Duration {
         Duration::ZERO
     }
+    /// For how long the disk's node has reached no other node on the data path. A rebuild pulls its
+    /// data, so none can run onto the disk meanwhile.
+    fn isolated_for(&self, _disk: DiskId) -> Option<Duration> {
+        None
+    }
     /// Whether the daemon of its node said that it does not have the disk: it was taken out, or cannot be opened.
     fn is_gone(&self, disk: DiskId) -> bool;
     /// Whether rebuilds onto the disk get on, as far as heartbeats tell. None does where clients cannot reach a disk that is alive.

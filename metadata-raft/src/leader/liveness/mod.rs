@@ -537,6 +537,12 @@ impl DiskView for View<'_> {
         self.is_served(disk) && self.unreachable_for(disk).is_none()
     }
 
+    fn isolated_for(&self, disk: DiskId) -> Option<Duration> {
+        let isolated = &self.liveness.data_paths.verdict.isolated;
+        let failure = isolated.get(&self.state.disk(disk)?.node)?;
+        Some(failure.lasted)
+    }
+
     fn is_gone(&self, disk: DiskId) -> bool {
         self.liveness.gone.contains(&disk)
     }

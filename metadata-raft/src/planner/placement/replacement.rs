@@ -319,6 +319,7 @@ impl<'a> Placer<'a> {
         !bounds.present.contains(&disk)
             && !bounds.taken.contains(&candidate.domain)
             && candidate.has_room(volume.share_bytes())
+            && self.view.isolated_for(disk).is_none()
             && self.state.check_may_return(volume, disk).is_ok()
     }
 

@@ -28,6 +28,7 @@ mod spread;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ashlar_proto::ids::{DiskId, ReplicaState, VolumeId};
 
@@ -63,6 +64,7 @@ pub enum Reason {
     /// Its disk is lost, or is offline while its group has too few other replicas.
     Lost,
     /// It was never whole, and its disk became too full to make it so, or went away before it had anything.
+    /// Or it is out of sync, on a node that reaches no source.
     Stranded,
     /// Its disk is to be emptied.
     Drained,
@@ -151,6 +153,9 @@ impl Leaving {
     }
 }
 
+/// A rebuild waits this long for a target whose node reaches no other.
+const ISOLATED_MAX: Duration = Duration::from_secs(60);
+
 /// Good copies that a clone is to begin with.
 const CLONE_COPIES: usize = 2;
 
@@ -188,6 +193,7 @@ pub fn plan(
     round.empty(urgent, Reason::Lost);
     round.empty(unbegun(state, view, &unfit), Reason::Stranded);
     round.empty(stranded(state, view, &unfit), Reason::Stranded);
+    round.empty(isolated(state, view, &unfit), Reason::Stranded);
     let begun = u32::try_from(round.plan.moves.len()).unwrap_or(u32::MAX);
     round.release();
     let calm = caps.calm.cluster.saturating_sub(rebuilding);
@@ -394,6 +400,23 @@ fn stranded(
         disks.filter(|d| view.alive(*d) && !unfit(*d) && !rebuild::has_room(state, view, *d));
     let is_stranded = |_: &Volume, r: &Replica| rebuild::is_stranded(state, view, r);
     leaving(state, view, full, unfit, is_stranded)
+}
+
+/// Out-of-sync replicas on nodes that reach no source. In-sync ones stay: only their own node
+/// reports the fault (docs/internals/health.md, H5).
+fn isolated(
+    state: &State,
+    view: &dyn DiskView,
+    unfit: &impl Fn(DiskId) -> bool,
+) -> BTreeSet<Leaving> {
+    let disks = state.disks().map(|d| d.id);
+    let disks = disks.filter(|d| view.isolated_for(*d) >= Some(ISOLATED_MAX));
+    let disks = disks.filter(|d| view.alive(*d) && !unfit(*d));
+    let is_behind = |volume: &Volume, at: &Replica| {
+        let mut there = volume.all_replicas().filter(|(_, r)| r.disk == at.disk);
+        there.all(|(_, r)| r.state != ReplicaState::InSync)
+    };
+    leaving(state, view, disks, unfit, is_behind)
 }
 
 /// Replicas that `separate` found, in order of danger.
