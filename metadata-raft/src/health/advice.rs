@@ -15,7 +15,7 @@ use crate::model::{Group, Volume};
 use crate::planner::DiskView as _;
 use crate::planner::obstacle::{self, Obstacle};
 use crate::planner::placement::replacement::place_move;
-use crate::planner::relocation::{check_may_move, last_replica};
+use crate::planner::relocation::check_may_move;
 
 /// Disks that one sentence names.
 const NAMED_MAX: usize = 4;
@@ -23,6 +23,8 @@ const NAMED_MAX: usize = 4;
 /// What the leader's other boards know of a volume.
 #[derive(Default)]
 pub(crate) struct Activity {
+    /// How long a disk may be offline before its replicas are replaced.
+    pub replace_after: Duration,
     /// Its maintenance attachments make no progress.
     pub is_maintenance_stalled: bool,
     pub scrub_permille: Option<u32>,
@@ -60,9 +62,8 @@ pub(crate) fn advise(view: &View<'_>, volume: &Volume, wait: Wait, activity: &Ac
         Operation::Io => adviser.io(),
         Operation::Writes => adviser.writes(),
         Operation::Attachment => adviser.attachment(),
-        Operation::Replacement => adviser.replacement(disk),
+        Operation::Replacement | Operation::Drain => adviser.departure(disk),
         Operation::Rebuild => adviser.rebuild(disk),
-        Operation::Drain => adviser.departure(disk),
         Operation::Move => adviser.successor(disk),
         Operation::Migration => adviser.migration(),
         Operation::Revert => adviser.revert(),
@@ -183,53 +184,23 @@ impl Adviser<'_> {
         )
     }
 
-    /// The planners' reason, as if the replacement time never ended.
-    fn planned(&self, disk: DiskId) -> Option<Obstacle> {
-        obstacle::of(self.view.state, self.view, self.volume, disk, Duration::MAX)
-    }
-
-    /// Why the replicas on a disk cannot get another disk now.
-    fn placement_obstacle(&self, disk: DiskId) -> Option<Advice> {
-        let (view, volume) = (self.view, self.volume);
-        if let Err(refusal) = check_may_move(view.state, view, volume, disk) {
-            let waits_for = format!("its clones to leave first: {}", refusal.message);
-            return Some(advice(waits_for, "See `ashlar volume explain CLONE`."));
-        }
-        let refusal = place_move(view.state, view, volume, disk).err()?;
-        Some(advice(
-            format!("a disk that can take the replica: {}", refusal.message),
-            match view.alive(disk) {
-                _ if self.planned(disk) == Some(Obstacle::NoSpace) => Obstacle::NoSpace.way_out(),
-                true => "Add or uncordon a disk, or free space.",
-                false => "Bring the disk back, or add a disk in a free failure domain.",
-            },
-        ))
-    }
-
-    fn replacement(&self, disk: DiskId) -> Advice {
-        let source = || self.unavailable().filter(|_| self.volume.has_content());
-        let obstacle = source().or_else(|| self.placement_obstacle(disk));
-        let early = || match self.planned(disk)? {
-            wait @ Obstacle::ReplaceAfter { remaining }
-                if remaining <= last_replica::REPLACE_AFTER =>
-            {
-                let offline = describe(self.view, disk, Fault::Offline);
-                Some(advice(
-                    format!("its return: {offline}"),
-                    format!("Too few replicas are left, so {wait}."),
-                ))
-            }
-            _ => None,
+    /// Why the planners neither rebuild nor move the replicas on a disk.
+    fn planner_obstacle(&self, disk: DiskId) -> Option<Advice> {
+        let (view, replace_after) = (self.view, self.activity.replace_after);
+        let obstacle = obstacle::of(view.state, view, self.volume, disk, replace_after)?;
+        let wanted = match obstacle {
+            Obstacle::NoSource => return self.unavailable(),
+            Obstacle::PrimaryUnreachable => return Some(self.attachment()),
+            Obstacle::ReplaceAfter { .. } => "the disk to return",
+            Obstacle::NoEligibleDisk | Obstacle::NoSpace => "a disk that can take the replica",
+            Obstacle::ClonesDepend => "its clones to leave the disk",
+            Obstacle::DiskFull => "free space",
         };
-        obstacle.or_else(early).unwrap_or_else(|| {
-            advice(
-                format!("its return: {}", describe(self.view, disk, Fault::Offline)),
-                format!(
-                    "The replica is replaced after --replace-after, or at once if the disk has \
-                     failed. To replace it now, run `ashlar disk evacuate {disk}`."
-                ),
-            )
-        })
+        let mut way_out = format!("{}.", obstacle.way_out());
+        if let Some(first) = way_out.get_mut(..1) {
+            first.make_ascii_uppercase();
+        }
+        Some(advice(format!("{wanted}: {obstacle}"), way_out))
     }
 
     /// The obstacle of work that needs a primary, if the volume has none that works.
@@ -255,18 +226,17 @@ impl Adviser<'_> {
         if let Some((_, percent)) = percents.find(|(target, _)| *target == disk) {
             return running(format!("the copy to finish: {percent} % is compared"));
         }
-        if let Some(full @ (Obstacle::DiskFull | Obstacle::NoSpace)) = self.planned(disk) {
-            return advice(format!("free space: {full}"), full.way_out());
-        }
         let node = view.state.disk(disk).map(|disk| disk.node);
         let isolated = &view.liveness.data_paths.verdict.isolated;
         if let Some(node) = node.filter(|node| isolated.contains_key(node)) {
             return advice(
                 format!("{} to reach the other nodes", node_name(view, node)),
-                "Check the node's firewall, routes and certificate.",
+                "Check the node's firewall, routes and certificate. After a minute the replica \
+                 moves, if another disk can take it.",
             );
         }
         let obstacle = self.unavailable().or_else(|| self.cut_off());
+        let obstacle = obstacle.or_else(|| self.planner_obstacle(disk));
         let obstacle = obstacle.or_else(|| self.primary_obstacle());
         obstacle.unwrap_or_else(|| {
             advice(
@@ -280,9 +250,9 @@ impl Adviser<'_> {
         })
     }
 
-    /// Of replicas that are to leave a disk that is online, and have no successor yet.
+    /// Of replicas that are to leave a disk, and have no successor yet.
     fn departure(&self, disk: DiskId) -> Advice {
-        let obstacle = self.unavailable().or_else(|| self.placement_obstacle(disk));
+        let obstacle = self.planner_obstacle(disk);
         obstacle.unwrap_or_else(|| running("its turn among the moves"))
     }
 
@@ -307,7 +277,18 @@ impl Adviser<'_> {
         let pool = state.home(volume);
         let strays = pool.map_or_else(Vec::new, |pool| state.strays(volume, pool));
         let mut waiting = strays.iter().filter(|disk| volume.stays_on(**disk));
-        let obstacle = waiting.find_map(|disk| self.placement_obstacle(*disk));
+        let obstacle = waiting.find_map(|disk| {
+            let refusal = check_may_move(state, self.view, volume, *disk).err();
+            let refusal = refusal.or_else(|| place_move(state, self.view, volume, *disk).err())?;
+            Some(advice(
+                format!(
+                    "the replica on {} to move: {}",
+                    self.name(*disk),
+                    refusal.message
+                ),
+                "Remove the cause, or migrate the volume back to its pool.",
+            ))
+        });
         obstacle.unwrap_or_else(|| {
             let (count, pool) = (strays.len(), pool.map_or("?", |pool| &pool.name));
             running(format!(
@@ -345,7 +326,13 @@ impl Adviser<'_> {
         let deleting = snapshots.filter(|snapshot| snapshot.is_deleting());
         let left: Vec<_> = deleting.map(|s| layers::left(state, liveness, s)).collect();
         let chunks = left.iter().map(|left| left.chunks).max().unwrap_or(0);
-        let absent = self.absent_disks().filter(|_| chunks == 0);
+        let absent = self.offline(false).filter(|_| chunks == 0);
+        let absent = absent.map(|disks| {
+            advice(
+                format!("every replica to free the space: {disks}"),
+                "It ends without a disk that has been offline for 30 s.",
+            )
+        });
         absent.unwrap_or_else(|| {
             let count = left.len();
             running(format!(

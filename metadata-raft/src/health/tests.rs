@@ -121,11 +121,30 @@ impl World {
     fn waits(&self) -> Vec<(Waiting, String)> {
         let (view, volume) = (self.view(), self.volume());
         let explained = waits::of(&view, volume).into_iter().map(|wait| {
-            let advice = advice::advise(&view, volume, wait, &advice::Activity::default());
+            let activity = advice::Activity {
+                replace_after: Duration::from_secs(600),
+                ..Default::default()
+            };
+            let advice = advice::advise(&view, volume, wait, &activity);
             assert!(advice.way_out.ends_with('.'), "{wait:?}");
             (wait.operation, advice.waits_for)
         });
         explained.collect()
+    }
+
+    /// Registers the node `n4` with a disk, and hears it once.
+    fn add_spare(&mut self) -> DiskId {
+        let (id, owner) = (DiskId([4; 16]), NodeId([4; 16]));
+        self.apply(node(4, Labels::new()));
+        let like = self.state.disk(DiskId([1; 16])).unwrap().clone();
+        self.apply(Operation::RegisterDisk(Disk {
+            id,
+            node: owner,
+            ..like
+        }));
+        let disks = std::iter::once((id, DiskReport::default()));
+        self.liveness.hear(self.now, owner, disks);
+        id
     }
 
     fn open(&mut self) {
@@ -398,6 +417,77 @@ fn a_disk_that_no_node_reaches_is_named_and_takes_no_replicas() {
         &world.view(),
         record
     ));
+}
+
+#[test]
+fn a_node_that_reaches_nobody_keeps_its_replicas_and_gets_no_rebuild() {
+    use crate::planner::relocation::{self, Caps};
+    let disk = |n| DiskId([n; 16]);
+    let isolate = |world: &mut World, isolated: u8| {
+        for from in 1..=4 {
+            let probe = |to| match from == isolated {
+                true => Probe::failed(disk(to), Duration::from_secs(600)),
+                false => Probe::reached(disk(to)),
+            };
+            let probes = (1..=4).filter(|to| *to != from).map(probe).collect();
+            (world.liveness).hear_probes(world.now, NodeId([from; 16]), probes);
+        }
+        world.liveness.judge_data_paths(&world.state, world.now);
+    };
+    let moves = |world: &World| {
+        let (view, caps) = (world.view(), Caps::default());
+        let plan = relocation::plan(&world.state, &view, caps, |_| false, |_| false, None);
+        let moves = plan.moves.iter().map(|one| (one.from, one.to));
+        moves.collect::<Vec<_>>()
+    };
+    let mut world = World::new();
+    let spare = world.add_spare();
+    world.open();
+    isolate(&mut world, 3);
+    let subjects = ["n3 reaches no other node (no connection)"];
+    assert_led_by(&world.after(0), Degraded, &rules::PATH_BROKEN, &subjects);
+    assert_eq!(moves(&world), []);
+
+    let exclusion = crate::model::ReplicaChange {
+        group: ashlar_proto::ids::GroupIndex(0),
+        disk: disk(3),
+        state: ashlar_proto::ids::ReplicaState::Stale,
+        incarnation: Incarnation(0),
+    };
+    world.apply(Operation::ChangeReplicas(crate::model::ChangeReplicas {
+        volume: VOLUME,
+        client: CLIENT,
+        epoch: world.volume().epoch,
+        changes: vec![exclusion],
+    }));
+    let waits_for = "n3 to reach the other nodes".to_owned();
+    assert_eq!(world.waits(), [(Waiting::Rebuild, waits_for)]);
+    assert_eq!(moves(&world), [(disk(3), spare)]);
+
+    isolate(&mut world, 4);
+    let (state, view) = (&world.state, world.view());
+    placement::replacement::place_move(state, &view, world.volume(), disk(3)).unwrap_err();
+}
+
+#[test]
+fn each_step_of_a_drain_says_what_it_waits_for() {
+    use crate::model::{Part, Service};
+    let (mut world, from) = (World::new(), DiskId([3; 16]));
+    world.open();
+    world.apply(Operation::SetService {
+        part: Part::Disk(from),
+        service: Service::Draining { to: None },
+    });
+    let (operation, waits_for) = world.waits().remove(0);
+    assert_eq!(operation, Waiting::Drain);
+    assert!(waits_for.contains("no schedulable disk"), "{waits_for}");
+    let to = world.add_spare();
+    assert_eq!(world.waits()[0].1, "its turn among the moves");
+    let volume = VOLUME;
+    world.apply(Operation::MoveReplica { volume, from, to });
+    let waits = world.waits();
+    assert_eq!((waits[0].0, waits[1].0), (Waiting::Rebuild, Waiting::Move));
+    assert_eq!(waits[1].1, "its successor on /dev/d of n4 to be rebuilt");
 }
 
 #[test]

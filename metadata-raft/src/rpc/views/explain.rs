@@ -35,6 +35,7 @@ pub(super) fn volume(cx: &Context, query: &str) -> Result<Explanation, Status> {
     let scrub = cx.leader.scrubs.progress(&cx.consensus.state(), volume.id);
     let rebuilds = with_scene(cx, |scene| volumes::rebuild_percents(scene, &volume));
     let activity = Activity {
+        replace_after: cx.replace_after,
         is_maintenance_stalled: cx.leader.maintenance.is_stalled(volume.id),
         scrub_permille: scrub.map(|report| report.progress_permille),
         rebuild_percents: rebuilds,
