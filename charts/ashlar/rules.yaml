@@ -302,6 +302,7 @@ groups:
       - alert: AshlarVolumeStalled
         expr: >-
           max by (instance_node, volume) (ashlar_volume_stall_seconds{namespace="{{ .Release.Namespace }}"}) > 15
+          or on () max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarVolumeStalled"}) > 0
         for: 30s
         labels: { severity: critical }
         annotations:
