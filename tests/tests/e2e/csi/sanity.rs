@@ -9,7 +9,7 @@ use ashlar_tests::e2e::{Cluster, go_tool, have};
 
 /// Groups that may be skipped: their capability is not declared, or they are the suite's own options.
 const MAY_SKIP: [&str; 5] = [
-    "VolumeHealth",
+    "NodeGetVolumeHealth",
     "StorageHealth",
     "attach limit",
     "pagination should detect",

@@ -352,6 +352,8 @@ fn a_hung_disk_gets_no_replicas_until_it_recovers() {
         "1MiB",
         "--replicas",
         "2",
+        "--min-replicas",
+        "2",
     ];
     let refused = String::from_utf8(cluster.ashlar(&create).stderr).unwrap();
     assert!(refused.contains("the pool has 1"), "{refused}");
