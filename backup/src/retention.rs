@@ -159,7 +159,9 @@ mod tests {
         let (mut incremental, mut full) = (wrong(), wrong());
         for n in 1..4 {
             incremental[n].base = Some(incremental[n - 1].backup_id);
-            full[n].origin.snapshot_unix_ms = n as u64;
+        }
+        for (n, backup) in full.iter_mut().enumerate() {
+            backup.origin.snapshot_unix_ms = n as u64;
         }
         let ids = |all: &[Manifest; 4]| -> Vec<u128> {
             let found = expired(all, &all[3], "nightly", 2);

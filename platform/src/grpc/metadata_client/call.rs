@@ -180,9 +180,14 @@ impl<'a> Call<'a> {
     }
 
     fn exhausted(&mut self) -> CallError {
-        // No member has served the call, so a rejection is the most useful explanation.
-        if let Some((_, status)) = self.rejections.pop_first() {
-            return CallError::Rejected(status);
+        // A rejection may explain the failure, but another member may still have applied the call.
+        if let Some((member, status)) = self.rejections.pop_first() {
+            let why = status.message();
+            let message = format!("it rejects this client ({why}), and no other member responds");
+            return CallError::Exhausted {
+                member: self.client.addresses()[member].clone(),
+                last: Status::unavailable(message),
+            };
         }
         let no_members = || ("", Status::unavailable("no metadata address is configured"));
         let (member, last) = self.last_failure.take().unwrap_or_else(no_members);

@@ -80,7 +80,9 @@ async fn only_a_majority_of_the_members_can_reject_a_certificate() {
     let result = scripted(&client, patient, &[Unauthenticated; 2]).await;
     assert!(matches!(result, Err(CallError::Rejected(_))));
     let result = scripted(&client, ONE_ROUND, &one_member[..3]).await;
-    assert_eq!(Status::from(result.unwrap_err()).code(), Unauthenticated);
+    let status = Status::from(result.unwrap_err());
+    assert_eq!(status.code(), Unavailable);
+    assert!(status.message().contains("rejects this client"));
 }
 
 #[tokio::test]
