@@ -129,6 +129,8 @@ clauses! {
         "Below the epoch of the rebuild the source is the truth: else a write that was never acknowledged survives at the target.";
     NewerThanRebuildWins, "R7", "newer-than-rebuild-wins", "rebuild",
         "From the epoch of the rebuild on the version decides: else the pull undoes a newer write at the target.";
+    KeptIsProved, "R7", "kept-is-proved", "rot",
+        "Where the source has lost a block's version, the target keeps its own only if the data are equal: else an outdated block is served.";
 
     ReadVerifies, "R8", "read-verifies", "rot",
         "A read verifies what it returns: else bad data reach the application.";

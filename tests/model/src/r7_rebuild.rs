@@ -4,6 +4,7 @@
 //! - The target is fenced with the epoch e of its rebuild before it gets anything.
 //! - It pulls only when every write that it was not sent is applied on all replicas in sync.
 //! - At the target, versions of epoch e and above win by version; for anything older the source is the truth.
+//! - Where the source's block is bad, the target keeps its own only if that is proved to be the same.
 //! - It is promoted when it has pulled everything, acknowledgements wait for it, it has applied what it was sent, and it
 //!   was then flushed.
 
@@ -135,7 +136,7 @@ fn pull_from(
     }
     let cell = from.store.cells[place];
     if cell.bad && model.has(Clause::CopyVerifies) {
-        return;
+        return keep(model, state, (target, source), place, steps);
     }
     let mut next = *state;
     let to = &mut next.replicas[target];
@@ -160,6 +161,23 @@ fn pull_from(
         } else {
             format!("replica {from} sends target {to} what it has{place}: {truth}")
         }
+    });
+}
+
+/// The source has lost the block's version, but not its data, which the target compares with its own.
+fn keep(model: &Model, state: &State, who: (usize, usize), place: usize, steps: &mut Steps) {
+    let (target, source) = who;
+    let own = state.replicas[target].store.cells[place];
+    let is_equal = own.truth == state.replicas[source].store.cells[place].truth;
+    if own.bad || (!is_equal && model.has(Clause::KeptIsProved)) {
+        return;
+    }
+    let mut next = *state;
+    next.replicas[target].store.pulled |= 1 << place;
+    steps.add(model, next, || {
+        let (from, to) = (replica_name(source), replica_name(target));
+        let (place, truth) = (model.place_name(place), own.truth);
+        format!("target {to} keeps {truth}{place}, where replica {from} has a bad block")
     });
 }
 
