@@ -74,6 +74,10 @@ planted_bugs! {
     PullKeepsExtra, "R7", "A pull leaves at the target what its source does not have.";
     PullUndoesNewer, "R7", "The source is the truth also for what is newer than the rebuild.";
     PullCopiesCorruption, "R7", "A target stores its source's corrupt blocks without trying other sources.";
+    PullOverwritesIntact, "R7", "A target gives up its intact block where the source has lost the version.";
+    PullKeepsUnproved, "R7", "A target keeps any intact block where the source has lost the version.";
+    PullNeverFreesFirst, "R7", "A pull that lacks space fails before it has applied its removals.";
+    PullTakesReserve, "space", "A pull that cannot fit takes the last free pages of its disk.";
     // The store.
     LastArrivalWins, "R3", "A block is applied also over a higher version.";
     AnswerBeforeLog, "R5", "A write is answered before it is in the log.";

@@ -63,6 +63,14 @@ const ELSEWHERE: &[(&str, &[PlantedBug])] = &[
         &[PullCopiesCorruption],
     ),
     (
+        "tests/src/sim/scenarios/returning_replicas.rs",
+        &[PullOverwritesIntact, PullKeepsUnproved],
+    ),
+    (
+        "storage-daemon/src/engine/tests/pull/space.rs",
+        &[PullNeverFreesFirst, PullTakesReserve],
+    ),
+    (
         "nbd-client/src/engine/tests/membership/read_only.rs",
         &[ReadWithoutConfirmation],
     ),

@@ -117,6 +117,7 @@ mod tests {
                 hung: false,
                 layers: Vec::new(),
                 pulls: Vec::new(),
+                needs_scrub: Vec::new(),
                 identity: Some(StoreIdentity {
                     cluster: ClusterId([1; 16]),
                     disk,

@@ -215,6 +215,7 @@ impl<S: ChunkStore> DiskEngine<S> {
             clients: (self.connections.values().filter_map(|c| c.pass.client())).collect(),
             layers: self.last_layers.clone(),
             pulls: Vec::new(),
+            needs_scrub: Vec::new(),
             failure: match &self.life {
                 Life::Failed(message) => Some(message.clone()),
                 _ => None,

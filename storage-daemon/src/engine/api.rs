@@ -261,6 +261,8 @@ pub struct EngineStatus {
     pub layers: Vec<LayerProgress>,
     /// Volumes that are being rebuilt here.
     pub pulls: Vec<(VolumeId, PullPace)>,
+    /// Volumes whose rebuild here found bad blocks on other replicas, which a scrub must repair.
+    pub needs_scrub: Vec<VolumeId>,
 }
 
 /// A replica and its last pull.

@@ -80,6 +80,7 @@ impl<S: ChunkStore> DiskEngine<S> {
                 }
                 let status = EngineStatus {
                     pulls: self.pull_paces(now),
+                    needs_scrub: self.volumes_to_scrub(now),
                     ..self.status()
                 };
                 let reply = AdminReply::Status(Box::new(status));

@@ -98,10 +98,7 @@ pub fn check<S: ChunkStore>(engine: &DiskEngine<S>) -> Result<(), Violation> {
         }
     }
     for ((volume, _), slot) in &engine.pulls {
-        let (epoch, fence) = (
-            slot.pull().order().start.rebuild_epoch,
-            engine.fence_of(*volume),
-        );
+        let (epoch, fence) = (slot.pull().order().epoch, engine.fence_of(*volume));
         if slot.pull().running() && epoch < fence {
             return Err(Violation::PullBelowFence {
                 epoch: epoch.0,

@@ -43,11 +43,13 @@ use self::inflight::InflightTable;
 use self::rebuild::PullSlot;
 pub use self::rebuild::pull::PullFailure;
 use self::rebuild::scheduler::TransferScheduler;
+use self::rebuild::scrub_requests::ScrubRequests;
 use self::ticket_check::{ConnectionGrants, TicketCheck};
 pub use self::ticket_check::{TicketFault, TicketPolicy, Trust};
 use self::verify::Verifications;
 use crate::store::{
-    LayerProgress, StoreCommand, StoreEvent, StoreIdentity, StoreReply, StoreRequest, StoreStats,
+    DiskSpace, LayerProgress, StoreCommand, StoreEvent, StoreIdentity, StoreReply, StoreRequest,
+    StoreStats,
 };
 
 /// Requests under way on one disk; more are answered `Busy`.
@@ -77,6 +79,16 @@ pub trait ChunkStore {
     fn allow_format_2(&mut self) {}
     /// See `Store::allow_format_3`.
     fn allow_format_3(&mut self) {}
+    /// See `Store::space`. `None`: the store has no limit.
+    fn space(&self) -> Option<DiskSpace> {
+        None
+    }
+    /// See `Store::has_in_sync_replicas`.
+    fn has_in_sync_replicas(&self) -> bool {
+        false
+    }
+    /// See `Store::reclaim_space`.
+    fn reclaim_space(&mut self) {}
 }
 
 /// Where an engine is in its life. Opening -> Serving -> Stopping -> Stopped; any -> Failed.
@@ -218,6 +230,7 @@ pub struct DiskEngine<S> {
     pulls: BTreeMap<(VolumeId, GroupIndex), PullSlot>,
     /// Bytes per second for all pulls together; 0: no limit.
     pull_rate: u64,
+    scrub_requests: ScrubRequests,
     verifications: Verifications,
     transfers: TransferScheduler,
     peers: BTreeMap<PeerId, (VolumeId, GroupIndex)>,
@@ -244,6 +257,7 @@ impl<S: ChunkStore> DiskEngine<S> {
             request_bytes: 0,
             pulls: BTreeMap::new(),
             pull_rate: 0,
+            scrub_requests: ScrubRequests::default(),
             verifications: Verifications::default(),
             transfers: TransferScheduler::default(),
             peers: BTreeMap::new(),

@@ -264,6 +264,9 @@ impl<S: ChunkStore> DiskEngine<S> {
                 if u32::from(read.range.count) > MAX_DATA_BLOCKS {
                     return Err(Status::Invalid);
                 }
+                if replica.is_some_and(|r| r.rebuild_epoch.0 == 0) {
+                    self.scrub_requests.remove(volume);
+                }
                 self.verify(waiting(read))
             }
             RequestBody::Read(read) if is_transfer(&read) => {
@@ -401,7 +404,7 @@ impl<S: ChunkStore> DiskEngine<S> {
         }
         self.cancel_pulls(
             now,
-            |v, pull| v == volume && pull.order().start.rebuild_epoch < epoch,
+            |v, pull| v == volume && pull.order().epoch < epoch,
             out,
         );
         if raised == Raised::Now {

@@ -34,6 +34,7 @@
 mod api;
 mod checkpoint;
 mod contents;
+mod damage;
 mod device;
 mod dispatch;
 mod index;
@@ -54,7 +55,9 @@ mod wal;
 mod writeback;
 
 pub use api::*;
+pub(crate) use damage::Damage;
 pub use listing::accounting::{SpaceOrder, SpacePart, SpaceShare};
+pub use space::usage::DiskSpace;
 pub(crate) use updates::rebuild::wins_by_version;
 
 use ashlar_platform::clock::Time;

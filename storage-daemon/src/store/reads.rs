@@ -7,11 +7,13 @@
 //!   used only if the block can have neither moved nor changed in between.
 //! - Write-back may move a block during a read. On a mismatch the read is repeated if the block
 //!   moved; otherwise the block is bad.
+//! - A read of one layer reports the [`Damage`] of each bad block, for which it also reads the data
+//!   under a corrupt sector.
 
 use std::collections::BTreeMap;
 
 use ashlar_platform::planted::{PlantedBug, planted};
-use ashlar_proto::ids::{BLOCK_SIZE, Version};
+use ashlar_proto::ids::{BLOCK_SIZE, BLOCKS_PER_PAGE, Version};
 use ashlar_proto::wire::{self, BlockInfo, BlockState, Cursor, ReadReply};
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
@@ -22,6 +24,7 @@ use crate::store::api::{StoreCommand, StoreError, StoreReply, StoreRequest};
 use crate::store::contents::Contents;
 use crate::store::contents::resolve::{ABSENT, Resolved};
 use crate::store::contents::sector_loader::SectorLoader;
+use crate::store::damage::Damage;
 use crate::store::device::Device;
 use crate::store::device::io_queue::IoOwner;
 
@@ -39,6 +42,8 @@ struct Segment {
     count: u16,
     offset: u64,
     data: Option<Bytes>,
+    /// The read failed with a medium error.
+    is_lost: bool,
 }
 
 /// A read in flight.
@@ -55,10 +60,12 @@ impl ReadJob {
     #[inline]
     fn new(parked: Pending, blocks: SmallVec<[Resolved; 4]>, is_prefetch: bool) -> Self {
         let mut segments: SmallVec<[Segment; 2]> = SmallVec::new();
+        let is_exact =
+            matches!(&parked.request, StoreRequest::Read { read, .. } if read.exact_layer);
         for (i, b) in blocks
             .iter()
             .enumerate()
-            .filter(|(_, b)| b.state == BlockState::Data)
+            .filter(|(_, b)| b.state == BlockState::Data || (is_exact && b.offset != 0))
         {
             if let Some(last) = segments.last_mut()
                 && usize::from(last.first + last.count) == i
@@ -72,6 +79,7 @@ impl ReadJob {
                 count: 1,
                 offset: b.offset,
                 data: None,
+                is_lost: false,
             });
         }
         Self {
@@ -247,6 +255,14 @@ impl Reads {
         self.jobs.insert(id, job);
     }
 
+    /// The device declared a segment's data lost. Its completion follows.
+    pub(super) fn on_medium_error(&mut self, id: u64, segment: u32) {
+        let job = self.jobs.get_mut(&id);
+        if let Some(segment) = job.and_then(|job| job.segments.get_mut(segment as usize)) {
+            segment.is_lost = true;
+        }
+    }
+
     pub(super) fn on_read(
         &mut self,
         device: &mut Device,
@@ -276,6 +292,7 @@ impl Reads {
                     count: 1,
                     offset,
                     data: None,
+                    is_lost: false,
                 });
             }
             job.outstanding += u32::from(count);
@@ -335,7 +352,7 @@ impl Reads {
                     .as_ref()
                     .is_some_and(|d| wire::block_checksum(&d[at..at + BLOCK_SIZE]) == expected)
                     || planted(PlantedBug::BelievesBadData);
-                if !good {
+                if !good || job.blocks[usize::from(s.first + i)].state == BlockState::Bad {
                     bad.push(s.first + i);
                 }
             }
@@ -357,6 +374,9 @@ impl Reads {
             }
         }
         for i in bad {
+            if job.blocks[usize::from(i)].state == BlockState::Bad {
+                continue;
+            }
             device.stats.checksum_errors += 1;
             job.blocks[usize::from(i)].state = BlockState::Bad;
             let block = read.range.first + i;
@@ -369,6 +389,36 @@ impl Reads {
         }
         let reply = compose_reply(&read, &job);
         respond(out, job.parked.tag, Ok(StoreReply::Read(reply)));
+    }
+}
+
+/// The cause of a bad block, given by its index in the read.
+fn damage_of(read: &wire::Read, job: &ReadJob, index: u16) -> Damage {
+    let segment = |i: u16| {
+        job.segments
+            .iter()
+            .find(|s| (s.first..s.first + s.count).contains(&i))
+    };
+    let data = |i: u16| {
+        let segment = segment(i)?;
+        let at = usize::from(i - segment.first) * BLOCK_SIZE;
+        Some(&segment.data.as_ref()?[at..at + BLOCK_SIZE])
+    };
+    let Some(own) = data(index) else {
+        return match segment(index) {
+            Some(segment) if !segment.is_lost => Damage::Unreadable,
+            _ => Damage::Corrupt,
+        };
+    };
+    // A fault that erased the sector may have erased the page too. Its zeroes would prove nothing.
+    let page = |i: u16| (read.range.first + i) / BLOCKS_PER_PAGE as u16;
+    let mut of_page = (0..read.range.count)
+        .filter(|i| page(*i) == page(index))
+        .filter_map(data);
+    if job.blocks[usize::from(index)].unversioned && of_page.any(|d| d.iter().any(|b| *b != 0)) {
+        Damage::unverified(own)
+    } else {
+        Damage::Corrupt
     }
 }
 
@@ -389,17 +439,17 @@ fn compose_reply(read: &wire::Read, job: &ReadJob) -> ReadReply {
             i = end + 1;
         }
     }
-    let blocks = job.blocks.iter().map(|b| BlockInfo {
+    let blocks = (0..).zip(&job.blocks).map(|(i, b)| BlockInfo {
         state: b.state,
         version: if b.unversioned {
             Version::ZERO
         } else {
             b.version
         },
-        checksum: if b.state == BlockState::Data {
-            b.checksum
-        } else {
-            0
+        checksum: match b.state {
+            BlockState::Data => b.checksum,
+            BlockState::Bad if read.exact_layer => damage_of(read, job, i).encode(),
+            BlockState::Bad | BlockState::Absent | BlockState::Tombstone => 0,
         },
     });
     ReadReply {

@@ -75,6 +75,9 @@ pub trait Engine {
     /// See [`Store::set_disk_bytes`]. The reference store has no size.
     #[cfg(test)]
     fn set_disk_bytes(&mut self, bytes: u64);
+    /// The pulls that it has started.
+    #[cfg(test)]
+    fn pulls(&self) -> u64;
 }
 
 impl<S: ChunkStore + 'static> Engine for DiskEngine<S> {
@@ -104,6 +107,11 @@ impl<S: ChunkStore + 'static> Engine for DiskEngine<S> {
         if let Some(store) = store.downcast_mut::<Store>() {
             store.set_disk_bytes(bytes);
         }
+    }
+
+    #[cfg(test)]
+    fn pulls(&self) -> u64 {
+        self.counters().pulls
     }
 }
 
@@ -183,6 +191,12 @@ impl Node {
             engine.set_disk_bytes(bytes);
             self.touched = true;
         }
+    }
+
+    /// The pulls that the running process has started.
+    #[cfg(test)]
+    pub(super) fn pulls(&self) -> u64 {
+        self.engine.as_ref().map_or(0, |engine| engine.pulls())
     }
 
     /// A node that is down, with a formatted disk.

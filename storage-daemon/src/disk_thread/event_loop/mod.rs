@@ -77,6 +77,18 @@ impl ChunkStore for Store {
     fn allow_format_3(&mut self) {
         Self::allow_format_3(self);
     }
+
+    fn space(&self) -> Option<crate::store::DiskSpace> {
+        Some(Self::space(self))
+    }
+
+    fn has_in_sync_replicas(&self) -> bool {
+        Self::has_in_sync_replicas(self)
+    }
+
+    fn reclaim_space(&mut self) {
+        Self::reclaim_space(self);
+    }
 }
 
 struct Client {

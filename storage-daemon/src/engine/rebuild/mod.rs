@@ -2,23 +2,25 @@
 //!
 //! Invariants:
 //! - There is at most one pull per volume and group, and at most [`PULLS_MAX`] run on a disk.
-//! - Every order restarts the pull, even an identical one: the primary has discarded the earlier
-//!   progress, and the source may have been repaired. Pending merges of the old pull are dropped,
-//!   because they could undo what the new one has compared.
+//! - An order that names a source incarnation restarts the pull, even an identical one: the primary
+//!   has discarded the earlier progress, and the source may have been repaired. Pending merges of
+//!   the old pull are dropped, because they could undo what the new one has compared.
+//! - An order without one resumes the pull that a higher fence has interrupted.
 //! - Running pulls share the disk's rebuild bandwidth equally. Shares change when a pull starts or
 //!   finishes.
-//! - Merges are admitted under the rebuild epoch. A higher fence aborts the pull, and is
+//! - Merges are admitted under the order's epoch. A higher fence interrupts the pull, and is
 //!   acknowledged after its last merge.
 
 pub(super) mod pull;
 pub(super) mod scheduler;
+pub(super) mod scrub_requests;
 
 use ashlar_platform::clock::Time;
 use ashlar_proto::ids::{Epoch, GroupIndex, VolumeId};
 use ashlar_proto::wire::{PullProgress, PullStart, PullState, Reply, Status};
 
-use self::pull::{Pull, PullCommand, PullOrder};
-use self::scheduler::{PullAsk, is_large_merge};
+use self::pull::{FreeSpace, Pull, PullCommand, PullFailure, PullOrder, reserve_of};
+use self::scheduler::{PullAsk, is_large_merge, merged_blocks};
 use super::{ChunkStore, DiskEngine, EngineCommand, PeerId, PullPace, Work};
 use crate::store::{StoreError, StoreReply, StoreRequest};
 
@@ -33,7 +35,10 @@ pub(super) struct PullSlot {
     /// Tells the pull's answers from those of an earlier one of the same group.
     number: u64,
     peer: Option<PeerId>,
+    /// Its end is logged.
     counted: bool,
+    /// Its blocks that the disk's counters include.
+    blocks_counted: u64,
     began: Time,
 }
 
@@ -72,14 +77,16 @@ impl<S: ChunkStore> DiskEngine<S> {
             || start.group_count == 0
             || start.group.0 >= start.group_count
             || start.source == identity.disk
-            || start.source_incarnation.0 == 0
             || start.source_address.len() > ADDRESS_MAX
         {
             return Err(Status::Invalid);
         }
-        // Not a target of this rebuild, or already fenced beyond it.
-        if start.rebuild_epoch != rebuild_epoch || start.rebuild_epoch < self.fence_of(volume) {
+        // The replica records the highest rebuild epoch of its groups.
+        if start.rebuild_epoch > rebuild_epoch {
             return Err(Status::WrongState);
+        }
+        if start.source_incarnation.0 == 0 {
+            return self.resume_pull(now, volume, request_epoch, start, out);
         }
         let key = (volume, start.group);
         let order = PullOrder {
@@ -87,22 +94,20 @@ impl<S: ChunkStore> DiskEngine<S> {
             target: identity.disk,
             volume,
             start,
+            epoch: request_epoch,
+            reserve_bytes: self
+                .store
+                .space()
+                .map_or(0, |s| reserve_of(s.capacity_bytes)),
             read_blocks: self.store.merge_blocks_max(),
         };
-        let others = self
-            .pulls
-            .iter()
-            .filter(|(k, s)| **k != key && s.pull.running())
-            .count();
-        if others >= PULLS_MAX {
-            return Err(Status::Busy);
-        }
+        self.check_pull_limit(key)?;
         self.cancel_pulls(now, |v, pull| (v, pull.order().start.group) == key, out);
         if self.is_merging(key) {
             return Err(Status::Busy);
         }
-        tracing::info!(%volume, group = key.1.0, source = %order.start.source, epoch = rebuild_epoch.0,
-            "pulling a replica from another disk");
+        tracing::info!(%volume, group = key.1.0, source = %order.start.source,
+            epoch = order.start.rebuild_epoch.0, "pulling a replica from another disk");
         self.counters.pulls += 1;
         self.pull_next += 1;
         let mut commands = Vec::new();
@@ -116,9 +121,53 @@ impl<S: ChunkStore> DiskEngine<S> {
             number: self.pull_next,
             peer: None,
             counted: false,
+            blocks_counted: 0,
             began: now,
         };
         self.pulls.insert(key, slot);
+        self.share_rate(now);
+        self.run_pull(now, key, commands, out);
+        Ok(())
+    }
+
+    fn check_pull_limit(&self, key: Key) -> Result<(), Status> {
+        let others = self.pulls.iter().filter(|(k, _)| **k != key);
+        match others.filter(|(_, slot)| slot.pull.running()).count() {
+            ..PULLS_MAX => Ok(()),
+            _ => Err(Status::Busy),
+        }
+    }
+
+    /// Continues the group's pull under a new epoch. One that has ended keeps its result.
+    fn resume_pull(
+        &mut self,
+        now: Time,
+        volume: VolumeId,
+        epoch: Epoch,
+        start: PullStart,
+        out: &mut Vec<EngineCommand>,
+    ) -> Result<(), Status> {
+        let key = (volume, start.group);
+        let identify = |s: &PullStart| (s.rebuild_epoch, s.group_count, s.source);
+        let slot = self.pulls.get(&key);
+        if slot.is_none_or(|slot| identify(&slot.pull.order().start) != identify(&start)) {
+            return Err(Status::WrongState);
+        }
+        let is_older =
+            |pull: &Pull| pull.order().start.group == key.1 && pull.order().epoch < epoch;
+        self.cancel_pulls(now, |v, pull| v == volume && is_older(pull), out);
+        let has_room = self.check_pull_limit(key);
+        let Some(slot) = self.pulls.get_mut(&key).filter(|s| s.pull.is_interrupted()) else {
+            return Ok(());
+        };
+        if slot.pull.order().epoch >= epoch {
+            // The source has a higher fence than the primary knows.
+            return Ok(());
+        }
+        has_room?;
+        slot.counted = false;
+        let mut commands = Vec::new();
+        slot.pull.resume(epoch, start, now, &mut commands);
         self.share_rate(now);
         self.run_pull(now, key, commands, out);
         Ok(())
@@ -226,6 +275,7 @@ impl<S: ChunkStore> DiskEngine<S> {
     ) {
         self.cancel_pulls(now, |v, _| v == volume, out);
         self.pulls.retain(|(v, _), _| *v != volume);
+        self.scrub_requests.remove(volume);
     }
 
     pub(super) fn on_peer(
@@ -309,6 +359,10 @@ impl<S: ChunkStore> DiskEngine<S> {
         commands: Vec<PullCommand>,
         out: &mut Vec<EngineCommand>,
     ) {
+        // A store request may be answered at once, and make the pull change its connection. The
+        // remaining requests to the source are then void.
+        let peer_of = |engine: &Self| engine.pulls.get(&key).and_then(|slot| slot.peer);
+        let connection = peer_of(self);
         for command in commands {
             match command {
                 PullCommand::Connect => self.connect_peer(key, out),
@@ -320,18 +374,37 @@ impl<S: ChunkStore> DiskEngine<S> {
                     }
                 }
                 PullCommand::Send(request) => {
-                    if let Some(peer) = self.pulls.get(&key).and_then(|slot| slot.peer) {
+                    if let Some(peer) = connection.filter(|peer| peer_of(self) == Some(*peer)) {
                         out.push(EngineCommand::PeerSend { peer, request });
                     }
                 }
                 PullCommand::Local { token, request } => {
                     self.ask_for_pull(now, key, token, request, out)
                 }
+                PullCommand::CheckSpace => self.check_space(now, key, out),
             }
         }
         if self.note_end(key) {
             self.share_rate(now);
         }
+    }
+
+    fn check_space(&mut self, now: Time, key: Key, out: &mut Vec<EngineCommand>) {
+        self.store.reclaim_space();
+        let claimed = self.pulls.values().map(|slot| slot.pull.claimed_bytes());
+        let free = FreeSpace {
+            bytes: self.free_bytes().saturating_sub(claimed.sum()),
+            serves_clients: self.store.has_in_sync_replicas(),
+        };
+        self.with_pull(now, key, out, |pull, commands| {
+            pull.on_free_space(free, now, commands)
+        });
+    }
+
+    fn free_bytes(&self) -> u64 {
+        self.store
+            .space()
+            .map_or(u64::MAX, |space| space.free_bytes)
     }
 
     /// Gives each pull under way its part of the disk's rate.
@@ -407,17 +480,24 @@ impl<S: ChunkStore> DiskEngine<S> {
         let Some(slot) = self.pulls.get(&key) else {
             return;
         };
-        let epoch = slot.pull.order().start.rebuild_epoch;
+        let epoch = slot.pull.order().epoch;
         let (volume, group) = key;
         let mut admitted = None;
         if matches!(request, StoreRequest::PullApply { .. }) {
             let durable = self.replicas.get(&volume).map_or(Epoch(0), |r| r.fence);
-            if !self.fencing.admit(volume, durable, epoch) {
-                let refused = Err(StoreError::Fenced(self.fence_of(volume)));
+            let refusal =
+                if merged_blocks(&request) > 0 && !slot.pull.may_allocate(self.free_bytes()) {
+                    Some(StoreError::NoSpace)
+                } else if !self.fencing.admit(volume, durable, epoch) {
+                    Some(StoreError::Fenced(self.fence_of(volume)))
+                } else {
+                    None
+                };
+            if let Some(error) = refusal {
                 if let Some(weight) = transfer {
                     self.transfers.ended(now, weight);
                 }
-                return self.on_pull_result(now, key, number, token, refused, out);
+                return self.on_pull_result(now, key, number, token, Err(error), out);
             }
             admitted = Some(epoch);
         }
@@ -442,11 +522,24 @@ impl<S: ChunkStore> DiskEngine<S> {
         }
         slot.counted = true;
         let progress = slot.pull.progress();
-        self.counters.pull_blocks += progress.blocks_moved;
+        self.counters.pull_blocks += progress.blocks_moved - slot.blocks_counted;
+        slot.blocks_counted = progress.blocks_moved;
         let (volume, group) = key;
+        if progress.state == PullState::Complete && slot.pull.found_corruption() {
+            self.scrub_requests.add(volume);
+        }
         match slot.pull.failure() {
-            None if slot.pull.source_bad() > 0 => tracing::error!(%volume, group = group.0,
-                blocks = slot.pull.source_bad(), "pulled a replica with blocks that are corrupt at every source; \
+            Some(_) if slot.pull.is_interrupted() => tracing::info!(%volume, group = group.0,
+                "a new epoch or order interrupted a rebuild pull"),
+            Some(PullFailure::Unknown) if slot.pull.has_unproved_blocks() => {
+                self.counters.pulls_failed += 1;
+                tracing::error!(%volume, group = group.0, source = %slot.pull.order().start.source,
+                    "cannot finish a rebuild: the source cannot read blocks of which this replica may have the only \
+                     current copy; restore the source's disk, overwrite the blocks, or stop the source and promote \
+                     this replica (docs/recovery/forced-promotion.md)");
+            }
+            None if slot.pull.lost_blocks() > 0 => tracing::error!(%volume, group = group.0,
+                blocks = slot.pull.lost_blocks(), "pulled a replica with blocks that are corrupt at every source; \
                  reads of those blocks fail until they are overwritten"),
             None => tracing::info!(%volume, group = group.0, chunks = progress.chunks_done,
                 blocks = progress.blocks_moved, "pulled a replica"),

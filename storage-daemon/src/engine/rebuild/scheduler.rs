@@ -19,7 +19,7 @@ use ashlar_proto::wire::{BlockState, Read, RequestBody, Status};
 
 use crate::engine::verify::{WAIT_MAX, Waiting};
 use crate::engine::{ChunkStore, DiskEngine, EngineCommand, Stage};
-use crate::store::{PullBlock, StoreRequest};
+use crate::store::{PullBlock, StoreError, StoreRequest};
 
 /// Blocks that weigh as much as the smallest transfer: 256 KiB.
 const WEIGHT_BLOCKS: usize = 64;
@@ -78,7 +78,8 @@ pub(in crate::engine) fn is_large_merge(request: &StoreRequest) -> bool {
     merged_blocks(request) > BLOCKS_PER_PAGE as usize
 }
 
-fn merged_blocks(request: &StoreRequest) -> usize {
+/// The data blocks of a merge; 0 for any other request.
+pub(in crate::engine) fn merged_blocks(request: &StoreRequest) -> usize {
     match request {
         StoreRequest::PullApply { blocks, .. } => data_blocks(blocks),
         _ => 0,
@@ -233,6 +234,10 @@ impl<S: ChunkStore> DiskEngine<S> {
             let weight = weight(merged_blocks(&merge.request));
             self.transfers.begin(now, weight);
             self.ask_own_store(now, merge, Some(weight), out);
+        } else {
+            // The pull may resume, and would wait for this merge.
+            let dropped = Err(StoreError::Fenced(self.fence_of(merge.key.0)));
+            self.on_pull_result(now, merge.key, merge.number, merge.token, dropped, out);
         }
     }
 

@@ -1,7 +1,7 @@
 //! A store in memory that answers when it is told to, with pages of few entries, so that the engine's
 //! waiting and paging are exercised.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use ashlar_platform::clock::Time;
 use ashlar_proto::ids::*;
@@ -36,6 +36,11 @@ pub struct FakeStore {
     pub poison: bool,
     /// Answer `Busy` to so many merges.
     pub busy_applies: u32,
+    /// Bad blocks that the device fails to read. Other bad ones may have unverified data.
+    pub unreadable: BTreeSet<Cursor>,
+    /// Its size in pages; `None`: unlimited.
+    pub pages: Option<u64>,
+    pub has_in_sync_replicas: bool,
     /// Entries of one answer.
     pub page: usize,
     opened: bool,
@@ -84,6 +89,9 @@ impl FakeStore {
             seen: Vec::new(),
             poison: false,
             busy_applies: 0,
+            unreadable: BTreeSet::new(),
+            pages: None,
+            has_in_sync_replicas: true,
             page: 3,
             opened: false,
             closed: false,
@@ -168,6 +176,23 @@ impl FakeStore {
         }
     }
 
+    fn damage(&self, at: Cursor, stored: &Stored) -> Damage {
+        if self.unreadable.contains(&at) {
+            Damage::Unreadable
+        } else if stored.data.is_empty() {
+            Damage::Corrupt
+        } else {
+            Damage::unverified(&stored.data)
+        }
+    }
+
+    pub fn used_pages(&self) -> u64 {
+        let blocks = self.blocks.iter();
+        let data = blocks.filter(|(_, s)| s.state != BlockState::Tombstone);
+        let pages = data.map(|((v, at), _)| (*v, at.chunk, at.snapshot, at.block / 16));
+        pages.collect::<BTreeSet<_>>().len() as u64
+    }
+
     fn read(&self, volume: VolumeId, read: &Read) -> ReadReply {
         let mut reply = ReadReply {
             range: read.range,
@@ -191,7 +216,10 @@ impl FakeStore {
                 BlockInfo {
                     state: s.state,
                     version: s.version,
-                    checksum: entry.checksum,
+                    checksum: match s.state {
+                        BlockState::Bad => self.damage(at, s).encode(),
+                        _ => entry.checksum,
+                    },
                 }
             }));
             if let Some(s) = stored.filter(|s| s.state == BlockState::Data) {
@@ -521,5 +549,16 @@ impl ChunkStore for FakeStore {
 
     fn next_deadline(&self) -> Option<Time> {
         None
+    }
+
+    fn space(&self) -> Option<DiskSpace> {
+        self.pages.map(|pages| DiskSpace {
+            capacity_bytes: pages * PAGE_SIZE as u64,
+            free_bytes: pages.saturating_sub(self.used_pages()) * PAGE_SIZE as u64,
+        })
+    }
+
+    fn has_in_sync_replicas(&self) -> bool {
+        self.has_in_sync_replicas
     }
 }

@@ -15,6 +15,7 @@ use ashlar_proto::wire::{self, BlockState};
 
 use super::Contents;
 use crate::format::{Fingerprint, Fragment, Geometry, StoredState};
+use crate::store::damage::{DATA_IN_PLACE, casts_doubt};
 use crate::store::index::chunk::Chunk;
 use crate::store::index::replica::Replica;
 use crate::store::index::sector_cache::SectorCache;
@@ -37,7 +38,7 @@ pub(crate) struct Resolved {
     /// ZERO if absent; an upper bound if `unversioned`.
     pub(crate) version: Version,
     pub(crate) checksum: u32,
-    /// Where the data is on the disk, if `Data`.
+    /// Where the data is on the disk, if `Data` or if only its metadata is lost. Otherwise 0.
     pub(crate) offset: u64,
     /// The batch whose completion makes this visible, 0: none.
     pub(crate) batch: u64,
@@ -104,13 +105,18 @@ impl Places<'_> {
         fragment: Fragment,
     ) -> Result<Resolved, u32> {
         let owner = (self.replica.header.replica, key.chunk);
+        let slot = fragment.slot_of(key.index());
+        let offset = self.geometry.block_offset(fragment.physical, slot);
         let Some(b) = self.cache.stored_block(owner, fragment, key.index())? else {
             // Write-back frees blocks before it updates the index.
             if self.index.rewrites.contains_key(&key.page()) {
                 return Ok(ABSENT);
             }
             chunk.set_fingerprint(Fingerprint::UNKNOWN);
+            // A valid sector without the block is stale, and so may be the data.
+            let is_corrupt = self.cache.verified(fragment.physical)?.is_none();
             return Ok(Resolved {
+                offset: if is_corrupt { offset } else { 0 },
                 state: BlockState::Bad,
                 version: self.replica.home_highest,
                 unversioned: true,
@@ -124,16 +130,24 @@ impl Places<'_> {
         };
         Ok(match b.state {
             StoredState::Absent => ABSENT,
-            StoredState::Bad | StoredState::BadUnversioned => Resolved {
+            StoredState::Bad => Resolved {
                 state: BlockState::Bad,
-                unversioned: b.state == StoredState::BadUnversioned,
+                ..found
+            },
+            StoredState::BadUnversioned => Resolved {
+                state: BlockState::Bad,
+                unversioned: true,
+                checksum: 0,
+                offset: if b.checksum == DATA_IN_PLACE {
+                    offset
+                } else {
+                    0
+                },
                 ..found
             },
             StoredState::Data => Resolved {
                 state: BlockState::Data,
-                offset: self
-                    .geometry
-                    .block_offset(fragment.physical, fragment.slot_of(key.index())),
+                offset,
                 ..found
             },
         })
@@ -252,7 +266,11 @@ impl Contents {
                 || (tombstone.version, layer) > (data.version, data_layer)
         };
         if !is_hidden {
-            return Ok((data, data_layer));
+            let may_be_hidden = data.unversioned
+                && replica.canonical(layer) == replica.canonical(data_layer)
+                && casts_doubt(replica, tombstone.version);
+            let offset = if may_be_hidden { 0 } else { data.offset };
+            return Ok((Resolved { offset, ..data }, data_layer));
         }
         let found = Resolved {
             state: BlockState::Tombstone,

@@ -208,7 +208,7 @@ impl Rereads {
 
 /// Whether the device itself declared the data lost. Linux reports `BLK_STS_MEDIUM` as `ENODATA`
 /// and `BLK_STS_PROTECTION` as `EILSEQ`.
-fn is_medium_error(error: &io::Error) -> bool {
+pub(crate) fn is_medium_error(error: &io::Error) -> bool {
     matches!(
         Errno::from_io_error(error),
         Some(Errno::NODATA | Errno::ILSEQ)

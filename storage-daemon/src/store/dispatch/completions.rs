@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::store::api::StoreCommand;
 use crate::store::contents::sector_loader::Loaded;
 use crate::store::device::io_queue::IoOwner;
-use crate::store::device::rereads::{Patience, Verdict};
+use crate::store::device::rereads::{Patience, Verdict, is_medium_error};
 use crate::store::device::superblock::SuperblockAction;
 use crate::store::device::sync::SyncAction;
 use crate::store::request::respond;
@@ -36,8 +36,13 @@ impl Store {
         let bytes = match completion.result {
             Ok(bytes) => Some(bytes),
             Err(error) if is_write => return self.poison(&error, out),
-            Err(_) => {
+            Err(error) => {
                 self.device.stats.read_errors += 1;
+                if let IoOwner::Read { job, segment } = target
+                    && is_medium_error(&error)
+                {
+                    self.reads.on_medium_error(job, segment);
+                }
                 None
             }
         };

@@ -6,3 +6,4 @@ pub(super) mod high_water;
 pub(super) mod layout;
 pub(super) mod reclaim;
 pub(super) mod shed;
+pub(super) mod usage;

@@ -244,7 +244,9 @@ fn choose_blocks(
                     true => Version::ZERO,
                     false => local.version,
                 };
-                let differs = (local.state, version) != (b.state, b.version);
+                // Two unknown versions need not be equal, and outdated data may lie in place.
+                let may_be_outdated = local.unversioned && local.batch == 0;
+                let differs = (local.state, version) != (b.state, b.version) || may_be_outdated;
                 let hides = b.state == BlockState::Absent && Some(b.snapshot.0) == lowest;
                 if hides && local.state == BlockState::Tombstone {
                     continue;

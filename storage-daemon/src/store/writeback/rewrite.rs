@@ -17,6 +17,7 @@ use crate::format::{
     PageSector, PageState, Sector, StoredState, bits,
 };
 use crate::store::contents::Contents;
+use crate::store::damage::{DATA_IN_PLACE, casts_doubt};
 use crate::store::device::Device;
 use crate::store::index::replica::{Fragments, Replica};
 use crate::store::index::sector_cache::{SectorCache, block_in};
@@ -52,7 +53,7 @@ impl Draft {
                         Fingerprint::of_block(key.block(index).block, &b)
                     });
                 let (block, at) = (
-                    read.unwrap_or_else(|| lost_block(replica)),
+                    read.unwrap_or_else(|| lost_block(replica, sector.is_none())),
                     usize::from(index),
                 );
                 if draft.blocks[at].state == StoredState::Absent
@@ -66,11 +67,18 @@ impl Draft {
         (draft, sum)
     }
 
-    fn apply_tombstones(&mut self, key: PageKey, plan: &PagePlan) {
+    fn apply_tombstones(&mut self, replica: &Replica, key: PageKey, plan: &PagePlan) {
         for e in &plan.tombstones {
             for (at, block) in (key.block(0).block..).zip(0..PAGE) {
-                if (e.first..e.end).contains(&at) && self.blocks[block].version < e.version {
+                if !(e.first..e.end).contains(&at) {
+                    continue;
+                }
+                if self.blocks[block].version < e.version {
                     (self.blocks[block], self.data[block]) = (PageBlock::default(), None);
+                } else if self.blocks[block].state == StoredState::BadUnversioned
+                    && casts_doubt(replica, e.version)
+                {
+                    self.blocks[block].checksum = 0;
                 }
             }
         }
@@ -138,7 +146,7 @@ impl Pass {
             plan,
             if home.is_some() { &[] } else { &slots },
         );
-        draft.apply_tombstones(key, plan);
+        draft.apply_tombstones(replica, key, plan);
         if home.is_none()
             && let Some(logged) = index.pages.get(&key)
         {
@@ -152,7 +160,11 @@ impl Pass {
         }
         self.has_packs |= !slots.is_empty();
         let after = Fingerprint::of_blocks(key.block(0).block, &draft.blocks);
-        if plan.adopt.is_none() && plan.blocks.is_empty() && after == before {
+        if plan.adopt.is_none()
+            && plan.blocks.is_empty()
+            && after == before
+            && draft.blocks == stored
+        {
             return;
         }
         self.queue_data(device, &mut draft, home);
@@ -318,23 +330,19 @@ impl Pass {
         if self.new_packs.remove(&physical) {
             return pack;
         }
-        match cache
-            .verified(physical)
-            .ok()
-            .flatten()
-            .map(|bytes| Sector::of_verified(bytes, physical))
-        {
+        let sector = cache.verified(physical).ok().flatten();
+        match sector.map(|bytes| Sector::of_verified(bytes, physical)) {
             Some(Sector::Pack(found)) if found.replica == pack.replica => return found,
             // This pass has emptied it.
             _ if self.dirty.contains(&physical) => {}
-            _ => self.mark_lost(replica, &mut pack),
+            _ => self.mark_lost(replica, &mut pack, sector.is_none()),
         }
         pack
     }
 
     /// Replaces a corrupt or stale pack sector. Its blocks must stay marked as lost, or older layers
     /// would show through. Only the index knows them.
-    fn mark_lost(&mut self, replica: &Replica, pack: &mut PackSector) {
+    fn mark_lost(&mut self, replica: &Replica, pack: &mut PackSector, is_corrupt: bool) {
         for (chunk, stored) in replica.chunks.iter() {
             for Fragment {
                 page,
@@ -351,7 +359,7 @@ impl Pass {
                     chunk,
                     layer,
                     block,
-                    stored: lost_block(replica),
+                    stored: lost_block(replica, is_corrupt),
                 };
                 let unknown = Fingerprint::UNKNOWN;
                 stored.set_fingerprint(unknown);
@@ -380,11 +388,12 @@ impl Pass {
     }
 }
 
-/// Stands for a block whose sector is corrupt.
-fn lost_block(replica: &Replica) -> PageBlock {
+/// Stands for a block whose sector is corrupt, or else stale. The write of a stale sector was lost,
+/// and perhaps that of the data too.
+fn lost_block(replica: &Replica, is_corrupt: bool) -> PageBlock {
     PageBlock {
         version: replica.home_highest,
-        checksum: 0,
+        checksum: if is_corrupt { DATA_IN_PLACE } else { 0 },
         state: StoredState::BadUnversioned,
     }
 }

@@ -131,6 +131,17 @@ fn transient_read_errors_corrupt_nothing() {
     }
 }
 
+/// A move would drop the sources after the promotion.
+#[test]
+fn minutes_of_read_errors_corrupt_nothing() {
+    let mut rebuild = Rebuild::new(1);
+    rebuild.set_read_errors(DiskFaults::ALWAYS);
+    rebuild.start();
+    rebuild.cluster.run_until(rebuild.cluster.in_ms(150_000));
+    rebuild.set_read_errors(0);
+    assert_eq!(rebuild.missing_blocks(), [0u64; 0]);
+}
+
 #[test]
 fn a_target_waits_for_the_only_source_that_has_a_block() {
     for unreachable in 0..3 {

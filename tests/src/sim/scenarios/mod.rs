@@ -16,6 +16,9 @@ pub mod multi_attach;
 mod outages;
 pub(super) mod read_only;
 pub(super) mod replica_count;
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
+mod returning_replicas;
 pub(super) mod reverts;
 pub(super) mod rollbacks;
 pub(super) mod scrubs;

@@ -19,7 +19,7 @@ use ashlar_proto::layers::LayerList;
 use ashlar_proto::wire::{PullState, RequestBody};
 
 use super::listing::Listing;
-use super::{Local, Pull, PullCommand, PullFailure, Remote};
+use super::{Local, Pull, PullCommand, PullFailure, Remote, TargetInfo};
 use crate::store::{StoreReply, StoreRequest};
 
 /// Chunks compared between two exchanges: what a new list costs is at most that many comparisons.
@@ -115,6 +115,7 @@ impl Pull {
         match (&exchange.waiting, reply) {
             (Waiting::Own, StoreReply::Replica(info)) => {
                 exchange.waiting = Waiting::Source(info.layers.revision);
+                self.target_info = TargetInfo::new(&info, self.order.start.group);
                 self.send(Remote::Layers, RequestBody::Layers(info.layers), now, out);
                 Ok(())
             }

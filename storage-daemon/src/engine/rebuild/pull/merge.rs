@@ -6,10 +6,11 @@
 
 use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{BLOCK_SIZE, BlockRange, ChunkIndex, Epoch, SnapshotNumber};
-use ashlar_proto::wire::{BlockState, Cursor, Entry, Payload, ReadReply};
+use ashlar_proto::wire::{BlockState, Cursor, Entry, Payload, Read, ReadReply};
 use bytes::{Bytes, BytesMut};
 
 use super::listing::Listing;
+use super::space::MissingPages;
 use crate::store::{PullBlock, wins_by_version};
 
 /// What to do about one (layer, block).
@@ -17,14 +18,12 @@ use crate::store::{PullBlock, wins_by_version};
 pub enum Decision {
     /// The target has what it needs.
     Keep,
-    /// Read the source's data.
+    /// Read the source's data. If that is bad, `lost` decides.
     Fetch,
     /// The source's tombstone.
     Tombstone,
     /// The source has nothing: nor may the target.
     Remove,
-    /// The source's data is bad and the target has no copy of it.
-    Bad,
 }
 
 /// Compares one (layer, block) at the source and at the target.
@@ -44,19 +43,18 @@ pub fn decide(source: Option<&Entry>, target: Option<&Entry>, rebuild: Epoch) ->
         let equal = target.state == source.state && target.checksum == source.checksum;
         let bad = source.state == BlockState::Bad;
         let covered = if target_is_newer_kind {
-            target.version > source.version || (same_version && (sound || bad))
+            target.version > source.version || (same_version && sound && !bad)
         } else {
-            same_version && (bad || (sound && equal))
+            same_version && sound && equal
         };
         if covered {
             return Decision::Keep;
         }
     }
     match source.state {
-        BlockState::Data => Decision::Fetch,
+        BlockState::Data | BlockState::Bad => Decision::Fetch,
         BlockState::Tombstone if planted(PlantedBug::PullSkipsTrims) => Decision::Keep,
         BlockState::Tombstone => Decision::Tombstone,
-        BlockState::Bad => Decision::Bad,
         BlockState::Absent => Decision::Keep,
     }
 }
@@ -70,6 +68,16 @@ pub struct Run {
     pub range: BlockRange,
 }
 
+impl Run {
+    pub fn read(self) -> Read {
+        Read {
+            range: self.range,
+            snapshot: self.snapshot,
+            exact_layer: true,
+        }
+    }
+}
+
 /// What the comparison of two listings yields, bounded by its caller.
 #[derive(Default)]
 pub struct Plan {
@@ -77,6 +85,8 @@ pub struct Plan {
     pub runs: std::collections::VecDeque<Run>,
     /// To apply without reading.
     pub direct: Vec<PullBlock>,
+    /// If present, the blocks to read are only counted here.
+    pub missing: Option<MissingPages>,
 }
 
 impl Plan {
@@ -90,6 +100,7 @@ impl Plan {
     ) {
         match decision {
             Decision::Keep => {}
+            Decision::Fetch if self.missing.is_some() => {}
             Decision::Fetch => {
                 if let Some(run) = self.runs.back_mut()
                     && run.snapshot == at.snapshot
@@ -105,10 +116,9 @@ impl Plan {
                     });
                 }
             }
-            Decision::Tombstone | Decision::Remove | Decision::Bad => {
+            Decision::Tombstone | Decision::Remove => {
                 let state = match decision {
                     Decision::Remove => BlockState::Absent,
-                    Decision::Bad => BlockState::Bad,
                     _ => BlockState::Tombstone,
                 };
                 self.direct.push(PullBlock {
@@ -153,6 +163,9 @@ impl Plan {
                 None
             };
             let decision = decide(s.as_ref(), t.as_ref(), rebuild);
+            if let Some((missing, s)) = self.missing.as_mut().zip(s.as_ref()) {
+                missing.add(s, t.as_ref(), decision == Decision::Fetch);
+            }
             self.add(chunk, at, decision, s.as_ref(), run_blocks);
         }
     }
@@ -271,13 +284,18 @@ mod tests {
             (None, Some(d(9, 9)), Decision::Remove),
             (None, Some(entry(9, 9, Tombstone, 0)), Decision::Remove),
             (None, None, Decision::Keep),
-            (Some(entry(5, 1, Bad, 0)), Some(d(5, 1)), Decision::Keep),
-            (Some(entry(5, 1, Bad, 0)), Some(d(4, 1)), Decision::Bad),
-            (Some(entry(5, 1, Bad, 0)), None, Decision::Bad),
+            (Some(entry(5, 1, Bad, 0)), Some(d(5, 1)), Decision::Fetch),
+            (Some(entry(5, 1, Bad, 0)), Some(d(4, 1)), Decision::Fetch),
+            (Some(entry(5, 1, Bad, 0)), None, Decision::Fetch),
+            (
+                Some(entry(0, 0, Bad, 0)),
+                Some(entry(0, 0, Bad, 0)),
+                Decision::Fetch,
+            ),
             (
                 Some(entry(5, 1, Bad, 0)),
                 Some(entry(5, 1, Bad, 0)),
-                Decision::Keep,
+                Decision::Fetch,
             ),
         ];
         for (source, target, expected) in cases {

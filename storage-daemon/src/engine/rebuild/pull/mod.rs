@@ -6,20 +6,23 @@
 //!
 //! Invariants:
 //! - Both sides list under the same layer list (see `agree`).
-//! - Every request names the rebuild epoch and the source incarnation that the primary trusts. The
-//!   pull fails if the source has a higher fence or has lost data.
+//! - Every request names the primary's epoch and the source incarnation that it trusts. The pull
+//!   fails if the source has a higher fence or has lost data.
 //! - `Complete` means that every chunk was compared after the pull began and every difference was
-//!   applied. A block that is corrupt at the source prevents that, unless the same version is
-//!   present or no source has it (see `lost`).
-//! - After a reconnect, the pull resumes at the lowest unfinished chunk and repeats in-flight work.
+//!   applied. A block that is corrupt at the source prevents that, unless the local one is current
+//!   or no source has it (see `lost`).
+//! - After a reconnect or a higher fence, the pull resumes at the lowest unfinished chunk and
+//!   repeats in-flight work.
 //! - The constants below bound its memory.
 //!
 //! | State | Event | Next state |
 //! |---|---|---|
 //! | Running | all compared and applied | Complete |
 //! | Running | rejection, faulty peer, too many reconnects, higher fence, skipped blocks | Failed |
+//! | Running | the rest does not fit on the disk (see `space`) | NoSpace |
+//! | Failed by a higher fence | PullStart that resumes | Running |
 //!
-//! Each PullStart replaces the pull.
+//! Any other PullStart replaces the pull.
 
 mod agree;
 mod attempts;
@@ -28,6 +31,7 @@ mod listing;
 mod lost;
 mod merge;
 mod pump;
+mod space;
 mod throttle;
 mod work;
 
@@ -37,12 +41,13 @@ use std::time::Duration;
 
 use ashlar_platform::clock::Time;
 use ashlar_proto::ids::{
-    ChunkIndex, ClientId, ClusterId, DiskId, Incarnation, RequestId, VolumeId,
+    ChunkIndex, ClientId, ClusterId, DiskId, Epoch, GroupIndex, Incarnation, ReplicaState,
+    RequestId, SnapshotNumber, VolumeId,
 };
 use ashlar_proto::ticket::Signer;
 use ashlar_proto::wire::{
-    ChunkDigest, Hello, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN, PullProgress, PullStart,
-    PullState, Reply, ReplyBody, Request, RequestBody, Status,
+    BlockState, ChunkDigest, Hello, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN, PullProgress,
+    PullStart, PullState, Reply, ReplyBody, Request, RequestBody, Status,
 };
 use bytes::Bytes;
 
@@ -51,10 +56,12 @@ use self::attempts::Attempts;
 use self::listing::Listing;
 use self::lost::CorruptBlocks;
 use self::merge::{PlanLimits, Run};
+use self::space::Space;
+pub use self::space::{FreeSpace, reserve_of};
 use self::throttle::Throttle;
 use self::work::ChunkTask;
 use super::scheduler::{data_blocks, weight};
-use crate::store::{PullBlock, StoreError, StoreReply, StoreRequest};
+use crate::store::{PullBlock, ReplicaInfo, StoreError, StoreReply, StoreRequest};
 
 /// Chunks compared at a time.
 pub const PULL_CHUNKS_MAX: usize = 8;
@@ -86,6 +93,10 @@ pub struct PullOrder {
     pub volume: VolumeId,
     /// The holder's order.
     pub start: PullStart,
+    /// The epoch of that order. It exceeds the rebuild epoch after other groups were promoted.
+    pub epoch: Epoch,
+    /// The free bytes that the disk keeps for the writes of clients.
+    pub reserve_bytes: u64,
     /// Most blocks of one read: as many as the own store takes at once.
     pub read_blocks: u16,
 }
@@ -106,6 +117,8 @@ pub enum PullCommand {
         /// What is asked.
         request: StoreRequest,
     },
+    /// Have the store release freed pages; answered by `on_free_space`.
+    CheckSpace,
 }
 
 /// Why a pull failed.
@@ -160,6 +173,44 @@ enum Local {
         chunk: ChunkIndex,
         blocks: Vec<PullBlock>,
     },
+    /// The local blocks of a run, of which these are bad at the source.
+    Check {
+        run: Run,
+        bad: Vec<PullBlock>,
+    },
+}
+
+/// The local replica, as of the last layer list exchange.
+#[derive(Clone, Copy, Default)]
+struct TargetInfo {
+    /// Only in-sync replicas get a watermark (R5).
+    was_in_sync: bool,
+    /// The group has fewer than `min_replicas` in sync, so writes wait for this rebuild.
+    is_urgent: bool,
+    /// The lowest layer above a snapshot.
+    packed_from: Option<SnapshotNumber>,
+}
+
+impl TargetInfo {
+    fn new(info: &ReplicaInfo, group: GroupIndex) -> Self {
+        let is_urgent = info.descriptor.as_ref().is_some_and(|descriptor| {
+            let members = descriptor
+                .groups
+                .get(group.0 as usize)
+                .into_iter()
+                .flatten();
+            let in_sync = members.filter(|r| r.state == ReplicaState::InSync);
+            in_sync.count() < usize::from(descriptor.min_replicas)
+        });
+        Self {
+            was_in_sync: !info.watermark.is_zero(),
+            is_urgent,
+            packed_from: match info.linked {
+                true => Some(SnapshotNumber(0)),
+                false => info.layers.live.first().copied(),
+            },
+        }
+    }
 }
 
 /// See the module.
@@ -191,6 +242,8 @@ pub struct Pull {
     chunks_done: u32,
     blocks_moved: u64,
     corrupt: CorruptBlocks,
+    space: Space,
+    target_info: TargetInfo,
     agreement: Agreement,
     signer: Option<Arc<Signer>>,
 }
@@ -223,14 +276,48 @@ impl Pull {
             chunks_done: 0,
             blocks_moved: 0,
             corrupt: CorruptBlocks::default(),
+            space: Space::default(),
+            target_info: TargetInfo::default(),
             agreement: Agreement::default(),
             signer: None,
         }
     }
 
-    /// Needed blocks that were corrupt at the source. After a complete pull they are corrupt here.
-    pub fn source_bad(&self) -> u64 {
-        self.corrupt.count()
+    /// Takes over what the previous pull of the same group found.
+    pub fn follow(&mut self, earlier: &Self) {
+        self.follow_corruption(earlier);
+        let is_same_rebuild = earlier.order.start.rebuild_epoch == self.order.start.rebuild_epoch;
+        if is_same_rebuild && earlier.state == PullState::NoSpace {
+            self.space.follow(&earlier.space);
+        }
+    }
+
+    /// Whether only a higher fence, here or at the source, has ended the pull.
+    pub fn is_interrupted(&self) -> bool {
+        matches!(
+            self.failure,
+            Some(PullFailure::Superseded | PullFailure::Refused(Status::Fenced))
+        )
+    }
+
+    /// Continues an interrupted pull under the primary's new epoch and ticket.
+    pub fn resume(
+        &mut self,
+        epoch: Epoch,
+        start: PullStart,
+        now: Time,
+        out: &mut Vec<PullCommand>,
+    ) {
+        self.order.epoch = epoch;
+        self.order.start = PullStart {
+            source_incarnation: self.order.start.source_incarnation,
+            ..start
+        };
+        (self.state, self.failure) = (PullState::Running, None);
+        self.rewind(self.position);
+        if self.space.poll_at().is_none() {
+            self.connect(now, out);
+        }
     }
 
     /// What it is for.
@@ -289,10 +376,16 @@ impl Pull {
         } else {
             None
         };
-        [self.answer_due(), link, budget, self.hold_until]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            self.answer_due(),
+            link,
+            budget,
+            self.hold_until,
+            self.space.poll_at(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     fn answer_due(&self) -> Option<Time> {
@@ -334,6 +427,33 @@ impl Pull {
         if !self.attempts.go_on(resume, self.blocks_moved, silent) {
             return self.fail(PullFailure::Unreachable, out);
         }
+        self.rewind(resume);
+        self.link = Link::Waiting {
+            until: now.after(PULL_RECONNECT_DELAY),
+        };
+    }
+
+    fn connect(&mut self, now: Time, out: &mut Vec<PullCommand>) {
+        self.link = Link::Connecting { since: now };
+        out.push(PullCommand::Connect);
+    }
+
+    fn disconnect(&mut self, out: &mut Vec<PullCommand>) {
+        if !matches!(self.link, Link::Off | Link::Waiting { .. }) {
+            out.push(PullCommand::Disconnect);
+        }
+        self.link = Link::Off;
+    }
+
+    /// Prepares to compare every chunk again, on a new connection.
+    fn start_over(&mut self) {
+        self.rewind(ChunkIndex(0));
+        (self.agreement, self.attempts) = Default::default();
+        self.chunks_done = 0;
+    }
+
+    /// Drops all work from a chunk on. The connection must not be used again.
+    fn rewind(&mut self, resume: ChunkIndex) {
         self.position = resume;
         self.disagree();
         self.source = Listing::from(resume);
@@ -346,15 +466,15 @@ impl Pull {
         self.local
             .retain(|_, work| matches!(work, Local::Apply { .. }));
         self.hold_until = None;
-        self.link = Link::Waiting {
-            until: now.after(PULL_RECONNECT_DELAY),
-        };
     }
 
     /// Time has passed.
     pub fn tick(&mut self, now: Time, out: &mut Vec<PullCommand>) {
         if !self.running() {
             return;
+        }
+        if self.space.poll_at().is_some_and(|at| now >= at) {
+            return out.push(PullCommand::CheckSpace);
         }
         let unanswered = self.answer_due().is_some_and(|due| now >= due);
         let unconnected = matches!(self.link, Link::Connecting { since } if now >= since.after(PULL_ANSWER_TIMEOUT));
@@ -363,8 +483,7 @@ impl Pull {
             return self.connect_again(true, now, out);
         }
         if matches!(self.link, Link::Waiting { until } if now >= until) {
-            self.link = Link::Connecting { since: now };
-            out.push(PullCommand::Connect);
+            self.connect(now, out);
         }
         if self.hold_until.is_some_and(|until| now >= until) {
             self.hold_until = None;
@@ -433,8 +552,18 @@ impl Pull {
                         "read reply does not match the request",
                     ));
                 };
-                let blocks = self.corrupt.filter(blocks, now);
-                if let Some(task) = self.tasks.get_mut(&run.range.chunk) {
+                let is_bad = |b: &PullBlock| b.state == BlockState::Bad;
+                let (bad, blocks): (Vec<_>, Vec<_>) = blocks.into_iter().partition(is_bad);
+                if !bad.is_empty() {
+                    // The run counts as being read until the local blocks are known.
+                    self.reads += weight(run.range.count.into());
+                    let (volume, read) = (self.order.volume, run.read());
+                    self.ask_store(
+                        Local::Check { run, bad },
+                        StoreRequest::Read { volume, read },
+                        out,
+                    );
+                } else if let Some(task) = self.tasks.get_mut(&run.range.chunk) {
                     task.reads -= 1;
                 }
                 self.apply(run.range.chunk, blocks, out);
@@ -459,12 +588,14 @@ impl Pull {
                     task.source.ask_again();
                 }
             }
-            Remote::Data(run) => {
-                if let Some(task) = self.tasks.get_mut(&run.range.chunk) {
-                    task.reads -= 1;
-                    task.plan.runs.push_front(run);
-                }
-            }
+            Remote::Data(run) => self.read_again(run),
+        }
+    }
+
+    fn read_again(&mut self, run: Run) {
+        if let Some(task) = self.tasks.get_mut(&run.range.chunk) {
+            task.reads -= 1;
+            task.plan.runs.push_front(run);
         }
     }
 
@@ -479,14 +610,22 @@ impl Pull {
         let Some(work) = self.local.remove(&token) else {
             return;
         };
-        if let Local::Apply { blocks, .. } = &work {
-            self.applies -= weight(data_blocks(blocks));
+        match &work {
+            Local::Apply { blocks, .. } => self.applies -= weight(data_blocks(blocks)),
+            Local::Check { run, .. } => self.reads -= weight(run.range.count.into()),
+            Local::Layers | Local::Chunks | Local::Entries(_) => {}
         }
         if !self.running() {
             return;
         }
         let outcome = match result {
             Ok(reply) => self.accept_local(work, reply, now, out),
+            // A merge from before a rewind. Its chunk is compared again.
+            Err(StoreError::Busy | StoreError::NoSpace | StoreError::Fenced(_))
+                if self.is_abandoned(&work) =>
+            {
+                Ok(())
+            }
             Err(StoreError::Busy) => {
                 self.hold_until = Some(now.after(PULL_BUSY_DELAY));
                 match work {
@@ -498,14 +637,34 @@ impl Pull {
                         }
                     }
                     Local::Apply { chunk, blocks } => self.again.push((chunk, blocks)),
+                    Local::Check { run, .. } => self.read_again(run),
                 }
                 Ok(())
             }
+            Err(StoreError::NoSpace) => match work {
+                Local::Apply { chunk, .. } => {
+                    // While the chunk is still unfinished, so that the pull returns to it.
+                    self.on_no_space(now, out);
+                    self.end_apply(chunk);
+                    Ok(())
+                }
+                _ => Err(PullFailure::Store(StoreError::NoSpace)),
+            },
             Err(error) => Err(PullFailure::Store(error)),
         };
         match outcome {
             Ok(()) => self.pump(now, out),
             Err(failure) => self.fail(failure, out),
+        }
+    }
+
+    fn is_abandoned(&self, work: &Local) -> bool {
+        matches!(work, Local::Apply { chunk, .. } if !self.tasks.contains_key(chunk))
+    }
+
+    fn end_apply(&mut self, chunk: ChunkIndex) {
+        if let Some(task) = self.tasks.get_mut(&chunk) {
+            task.applies = task.applies.saturating_sub(1);
         }
     }
 
@@ -530,11 +689,23 @@ impl Pull {
                 let next = list.next.filter(|n| n.chunk == chunk);
                 task.target.page(list.entries, next).map_err(|_| ORDER)
             }
-            (Local::Apply { chunk, .. }, StoreReply::Pulled { applied }) => {
+            (Local::Apply { chunk, blocks }, StoreReply::Pulled { applied }) => {
                 self.blocks_moved += u64::from(applied);
-                if let Some(task) = self.tasks.get_mut(&chunk) {
-                    task.applies = task.applies.saturating_sub(1);
+                if data_blocks(&blocks) == 0 {
+                    self.space.on_removed(applied);
                 }
+                self.end_apply(chunk);
+                Ok(())
+            }
+            (Local::Check { run, bad }, StoreReply::Read(reply)) => {
+                let local = merge::blocks_of_reply(run, &reply).ok_or(PullFailure::Protocol(
+                    "the local store's read reply does not match the request",
+                ))?;
+                let lost = self.judge_bad_blocks(run.range.chunk, bad, &local, now);
+                if let Some(task) = self.tasks.get_mut(&run.range.chunk) {
+                    task.reads -= 1;
+                }
+                self.apply(run.range.chunk, lost, out);
                 Ok(())
             }
             _ => Err(PullFailure::Protocol(
@@ -557,10 +728,8 @@ impl Pull {
 
     fn end(&mut self, state: PullState, out: &mut Vec<PullCommand>) {
         self.state = state;
-        if !matches!(self.link, Link::Off | Link::Waiting { .. }) {
-            out.push(PullCommand::Disconnect);
-        }
-        self.link = Link::Off;
+        self.disconnect(out);
+        self.position = self.done_below();
         self.remote.clear();
         self.tasks.clear();
         self.again.clear();
@@ -582,7 +751,7 @@ impl Pull {
             } else {
                 self.order.volume
             },
-            epoch: start.rebuild_epoch,
+            epoch: self.order.epoch,
             incarnation: if hello {
                 Incarnation(0)
             } else {

@@ -2,9 +2,10 @@
 
 use ashlar_platform::clock::Time;
 use ashlar_proto::ids::{BLOCK_SIZE, ChunkIndex};
-use ashlar_proto::wire::{ChunkDigests, Digest, Read, RequestBody};
+use ashlar_proto::wire::{ChunkDigests, Digest, RequestBody};
 use smallvec::SmallVec;
 
+use super::space::MissingPages;
 use super::work::ChunkTask;
 use super::{
     LIMITS, Link, Local, PULL_APPLIES_MAX, PULL_CHUNKS_MAX, PULL_READS_MAX, Pull, PullCommand,
@@ -48,9 +49,19 @@ impl Pull {
         let listed = !self.source.starved() && !self.target.starved();
         let walked = self.source.head().is_none() && self.target.head().is_none();
         let applied = self.tasks.is_empty() && self.applies == 0 && self.again.is_empty();
-        if listed && walked && applied {
+        let is_done = listed && walked && applied;
+        if self.space.is_freeing() {
+            if is_done || (applied && self.is_measured_enough()) {
+                self.end_freeing(is_done, now, out);
+            }
+        } else if is_done {
             self.confirm(out);
         }
+    }
+
+    /// Whether nothing is left to free, and the rest need not be measured.
+    fn is_measured_enough(&self) -> bool {
+        !self.target.starved() && self.target.head().is_none() && self.cannot_fit()
     }
 
     fn list_chunks(&mut self, now: Time, out: &mut Vec<PullCommand>) {
@@ -82,6 +93,9 @@ impl Pull {
         let mut taken = false;
         while self.tasks.len() < PULL_CHUNKS_MAX && !self.source.starved() && !self.target.starved()
         {
+            if self.space.is_freeing() && self.is_measured_enough() {
+                break;
+            }
             let source = self.source.head().copied();
             let target = self.target.head().copied();
             let chunk = match (source, target) {
@@ -100,10 +114,9 @@ impl Pull {
             if source == target {
                 self.chunks_done += 1;
             } else {
-                self.tasks.insert(
-                    chunk,
-                    ChunkTask::new(chunk, source.is_some(), target.is_some()),
-                );
+                let mut task = ChunkTask::new(chunk, source.is_some(), target.is_some());
+                task.plan.missing = self.space.is_freeing().then(MissingPages::default);
+                self.tasks.insert(chunk, task);
             }
         }
         taken
@@ -133,8 +146,7 @@ impl Pull {
                     break;
                 }
                 let blocks = std::mem::take(&mut task.plan.direct);
-                let blocks = self.corrupt.filter(blocks, now);
-                task.applies += usize::from(!blocks.is_empty());
+                task.applies += 1;
                 self.apply(chunk, blocks, out);
             }
             self.ask_for_entries(chunk, &mut task, now, out);
@@ -142,6 +154,9 @@ impl Pull {
                 self.read_runs(&mut task, now, out);
             }
             if task.done() {
+                if let Some(missing) = &task.plan.missing {
+                    self.measure(missing);
+                }
                 self.chunks_done += 1;
                 finished = true;
             } else {
@@ -214,12 +229,7 @@ impl Pull {
             task.plan.runs.pop_front();
             task.reads += 1;
             self.reads += weight(run.range.count.into());
-            let read = Read {
-                range: run.range,
-                snapshot: run.snapshot,
-                exact_layer: true,
-            };
-            self.send(Remote::Data(run), RequestBody::Read(read), now, out);
+            self.send(Remote::Data(run), RequestBody::Read(run.read()), now, out);
         }
     }
 }

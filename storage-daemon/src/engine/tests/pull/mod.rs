@@ -5,6 +5,8 @@ mod given_up;
 mod lost;
 mod order;
 mod progress;
+mod resume;
+mod space;
 mod transfers;
 
 use super::*;
@@ -373,18 +375,18 @@ fn a_higher_fence_ends_the_pull_and_is_answered_after_its_last_merge() {
     assert_eq!(pair.progress().state, PullState::Failed);
     assert!(pair.target.store().held.is_empty());
     let order = pair.order();
-    pair.target.ask(1, E + 1, RequestBody::PullStart(order));
-    assert_eq!(pair.target.answer(), Err(Status::WrongState));
+    pair.target.ask(1, E, RequestBody::PullStart(order));
+    assert_eq!(pair.target.answer(), Err(Status::Fenced));
 }
 
 #[test]
 fn only_a_target_of_that_rebuild_pulls() {
     let mut pair = Pair::new();
     let order = PullStart {
-        rebuild_epoch: Epoch(E - 1),
+        rebuild_epoch: Epoch(E + 1),
         ..pair.order()
     };
-    pair.target.ask(1, E, RequestBody::PullStart(order));
+    pair.target.ask(1, E + 1, RequestBody::PullStart(order));
     assert_eq!(pair.target.answer(), Err(Status::WrongState));
     let order = PullStart {
         source: DiskId([DISKS.1; 16]),
