@@ -276,9 +276,9 @@ pub(super) fn check_volume(volume: &Volume) -> Check {
                 "duplicate disk in a group",
             )?;
             let rebuilding = replica.state == ReplicaState::Rebuilding;
-            let expected = if rebuilding { volume.epoch } else { Epoch(0) };
             require(
-                replica.rebuild_epoch == expected,
+                rebuilding == (replica.rebuild_epoch > Epoch(0))
+                    && replica.rebuild_epoch <= volume.epoch,
                 "invalid rebuild epoch of a replica",
             )?;
             if let Some(to) = replica.leaving_for {

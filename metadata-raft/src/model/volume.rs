@@ -2,9 +2,8 @@
 //!
 //! Invariants (checked by `invariants`):
 //! - every group has a replica `InSync`, and no disk twice;
-//! - `rebuild_epoch` is the volume's epoch while a replica is `Rebuilding`, else 0 (R7: any open or
-//!   configuration change sets a new e for every rebuild of the volume, also because a fence belongs to
-//!   (disk, volume) and not to a group);
+//! - `rebuild_epoch` is at most the volume's epoch while a replica is `Rebuilding`, else 0 (R7). A new
+//!   epoch restarts every rebuild of the volume, unless it only starts or promotes other rebuilds;
 //! - a replica that is `leaving` has its successor in the same group;
 //! - who may attach: a volume is published to one node exclusively, or to any number read-only, or to be shared;
 //! - a volume has readers (R10) or a holder who may write, and what readers read is clean and made; a daemon may care for it beside them;

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A rebuild starts once its disk is live, within the caps. Volumes with the fewest in-sync
 //!   replicas come first.
-//! - One command starts all rebuilds of a volume, because each new epoch restarts the others (R7).
+//! - One command starts all rebuilds of a volume, because each new epoch interrupts the others (R7).
 //! - No full rebuild starts on a nearly full disk.
 //! - Volumes without a primary are left to `offline_rebuild`.
 //! - Groups without a live in-sync replica are skipped. They would rank first and block all others.
@@ -58,7 +58,7 @@ impl Load {
         for replica in groups.filter(|g| sources(g, view) > 0).flatten() {
             if replica.state == ReplicaState::Rebuilding && view.alive(replica.disk) {
                 let gets_on =
-                    view.rebuilds_run(replica.disk) && !is_full(state, view, replica.disk);
+                    view.rebuilds_run(replica.disk) && has_room(state, view, replica.disk);
                 load.cluster += u32::from(gets_on);
                 *load.disks.entry(replica.disk).or_default() += 1;
             }
@@ -72,9 +72,10 @@ impl Load {
     }
 }
 
-/// No whole replica is built on a disk that is fuller than this; what was begun goes on.
+/// No whole replica is built on a disk that is fuller than this. The daemon stops its pull there
+/// (docs/internals/rebuild.md, "Space").
 pub(super) const FULL_PERCENT: u64 = 95;
-/// And on one that is fuller than this what was begun may stand still, for want of a page.
+/// A disk that is fuller than this may lack the pages for a replica to catch up.
 const BRIMFUL_PERCENT: u64 = 99;
 /// Volumes looked at per disk and round, so that a round is bounded.
 const VOLUMES_PER_DISK_MAX: usize = 4096;
@@ -162,11 +163,7 @@ pub(super) fn can_begin(state: &State, view: &dyn DiskView, replica: &Replica) -
 
 /// Whether a replica that was never whole lies on a disk that became too full for it. One that was only catches up.
 pub(super) fn is_stranded(state: &State, view: &dyn DiskView, replica: &Replica) -> bool {
-    let is_too_full = match replica.state {
-        ReplicaState::Rebuilding => is_full(state, view, replica.disk),
-        ReplicaState::Stale | ReplicaState::InSync => !has_room(state, view, replica.disk),
-    };
-    replica.is_new() && is_too_full
+    replica.is_new() && !has_room(state, view, replica.disk)
 }
 
 /// Whether a whole replica may be built on a disk.

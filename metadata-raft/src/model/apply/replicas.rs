@@ -28,6 +28,9 @@ use crate::model::refusal::Refusal;
 use crate::model::volume::{Group, Replica, Volume};
 use crate::model::{State, validate};
 
+/// The feature level from which primaries and daemons resume a pull under a new epoch.
+const RESUME_LEVEL: u32 = 5;
+
 fn refused(volume: &Arc<Volume>, reason: impl Into<String>) -> Response {
     Ok(Answer::Changed {
         applied: false,
@@ -109,7 +112,27 @@ impl State {
             );
         }
         next.bump_epoch();
+        if change.changes.iter().all(|one| is_promotion(&volume, one)) {
+            self.continue_rebuilds(&volume, &mut next);
+        }
         self.install_dropping(next, &dropped).and_then(applied)
+    }
+
+    /// Gives the rebuilds that were already running their epochs back, so that their pulls resume
+    /// (docs/internals/rebuild.md, "Rebuilds across epochs").
+    fn continue_rebuilds(&self, before: &Volume, next: &mut Volume) {
+        if self.level().0 < RESUME_LEVEL {
+            return;
+        }
+        for (group, former) in next.groups.iter_mut().zip(&before.groups) {
+            let is_rebuilding = |r: &Replica| r.state == ReplicaState::Rebuilding;
+            for replica in group.iter_mut().filter(|r| is_rebuilding(r)) {
+                let was = former
+                    .iter()
+                    .find(|r| r.disk == replica.disk && is_rebuilding(r));
+                replica.rebuild_epoch = was.map_or(replica.rebuild_epoch, |r| r.rebuild_epoch);
+            }
+        }
     }
 
     pub(in crate::model) fn begin_rebuild(
@@ -147,6 +170,7 @@ impl State {
         if !planted(PlantedBug::RebuildKeepsEpoch) {
             next.bump_epoch();
         }
+        self.continue_rebuilds(&volume, &mut next);
         applied(self.install(next)?)
     }
 
@@ -341,6 +365,16 @@ fn find(volume: &mut Volume, group: GroupIndex, disk: DiskId) -> Option<&mut Rep
         .get_mut(group.0 as usize)?
         .iter_mut()
         .find(|r| r.disk == disk)
+}
+
+fn is_promotion(volume: &Volume, change: &ReplicaChange) -> bool {
+    let mut members = volume
+        .groups
+        .get(change.group.0 as usize)
+        .into_iter()
+        .flatten();
+    change.state == ReplicaState::InSync
+        && members.any(|r| r.disk == change.disk && r.state == ReplicaState::Rebuilding)
 }
 
 /// Whether a replica may get a successor, or another one.

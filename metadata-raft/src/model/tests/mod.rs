@@ -297,6 +297,28 @@ fn a_configuration_change_restarts_rebuilds_under_the_new_epoch() {
 }
 
 #[test]
+fn from_level_5_a_rebuild_outlasts_the_start_and_promotion_of_another() {
+    for (level, expected) in [(4, [5, 6]), (5, [4, 4])] {
+        let mut m = Machine::with_volume(3, 3);
+        m.ok(Operation::RaiseLevel {
+            level,
+            release: "test".to_owned(),
+        });
+        m.open(1, false).unwrap();
+        assert!(m.change(1, 1, 1, Stale) && m.change(1, 2, 2, Stale));
+        m.ok(begin(3, 1));
+        m.ok(begin(4, 2));
+        assert_eq!(m.volume().groups[0][1].rebuild_epoch, Epoch(5));
+        let after_start = m.volume().groups[0][0].rebuild_epoch;
+        assert!(m.change(1, 5, 2, InSync));
+        let after_promotion = m.volume().groups[0][0].rebuild_epoch;
+        assert_eq!([after_start, after_promotion], expected.map(Epoch));
+        assert!(m.change(1, 6, 2, Stale));
+        assert_eq!(m.volume().groups[0][0].rebuild_epoch, Epoch(7));
+    }
+}
+
+#[test]
 fn an_open_makes_rebuilding_replicas_stale() {
     let mut m = Machine::with_volume(3, 3);
     m.open(1, false).unwrap();

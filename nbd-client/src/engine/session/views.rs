@@ -52,7 +52,6 @@ impl Session {
                 self.reinstate(peer);
             }
         }
-        self.rebuilder.on_proposal_decided();
     }
 
     /// Handles a view. Returns whether it has a newer epoch, or ends the attachment.

@@ -5,6 +5,7 @@
 //! - A target's write backlog is bounded. Beyond the bound it counts like an in-sync replica:
 //!   clients run at its pace, and a timeout excludes it and restarts its rebuild.
 //! - The loss of an in-sync member restarts the pull at chunk 0, which equal digests make cheap.
+//!   The start or promotion of another rebuild does not.
 //! - Writes wait for `min_replicas` as long as that many members, online or not, are not known to
 //!   be full (docs/internals/replication.md, "Full disks", 7).
 
@@ -91,6 +92,14 @@ impl Rebuilder {
 
     pub fn poll(&mut self, deps: &mut RebuildDeps<'_>) {
         self.targets().for_each(|target| target.poll(deps));
+        let (now, replicas) = (deps.cx.now(), &*deps.replicas);
+        let due = self.targets().filter_map(|t| t.promotion(now, replicas));
+        let members: Vec<_> = due.collect();
+        if !members.is_empty() {
+            // While another change is in progress, a later poll proposes them.
+            deps.reconfiguration
+                .try_propose_in_sync(deps.cx, replicas, &members);
+        }
     }
 
     pub fn deadline(&self, now: Time) -> Option<Time> {
@@ -173,11 +182,6 @@ impl Rebuilder {
         self.targets()
             .filter(|target| target.peer() == peer)
             .for_each(Target::mark_uncreatable);
-    }
-
-    /// Metadata decided a proposal. Promotions that are still due are proposed again.
-    pub fn on_proposal_decided(&mut self) {
-        self.targets().for_each(Target::on_proposal_decided);
     }
 
     /// The group lost an in-sync member, or its members lost power.

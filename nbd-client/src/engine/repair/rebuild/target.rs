@@ -11,6 +11,9 @@
 //! | Flushing | the target's flush completes |
 //! | Promoting | metadata records it as in sync |
 //!
+//! A new epoch interrupts the pull. If it keeps e, as the promotion of another group does, the
+//! primary has the target resume the pull with the new epoch's ticket.
+//!
 //! Successive pulls use the in-sync replicas in turn, and wait for a briefly unreachable one. The
 //! target may not reach a source, or the source may have corrupt or missing blocks. The target
 //! relies on this order (docs/internals/rebuild.md, "Corrupt sources").
@@ -19,7 +22,7 @@ use std::time::Duration;
 
 use ashlar_platform::clock::Time;
 use ashlar_platform::planted::{PlantedBug, planted};
-use ashlar_proto::ids::{GroupIndex, Version};
+use ashlar_proto::ids::{Epoch, GroupIndex, Incarnation, Version};
 use ashlar_proto::wire::{Flush, PullProgress, PullStart, PullState, RequestBody};
 
 use super::RebuildDeps;
@@ -54,6 +57,10 @@ enum Stage {
 struct Pull {
     /// The source of the last PullStart.
     source: Option<PeerId>,
+    /// The epoch under which the target runs the pull.
+    epoch: Epoch,
+    /// The epoch of an outstanding PullStart that resumes the pull.
+    resuming: Option<Epoch>,
     /// The sources of the pulls that started, least recently used first.
     used: Vec<PeerId>,
     /// The time and the completed chunks of the last status.
@@ -175,18 +182,23 @@ impl Target {
         }
         match self.stage {
             Stage::Waiting => {
-                let fence =
-                    fence_request(deps.cx.view(), peer.disk(), true, self.member.rebuild_epoch);
+                // A disk stores one rebuild epoch for all its groups, and accepts lower ones.
+                let groups = deps.replicas.groups().iter();
+                let members = groups.filter_map(|group| group.member(self.peer()));
+                let highest = members.fold(Epoch(0), |highest, m| highest.max(m.rebuild_epoch));
+                let fence = fence_request(deps.cx.view(), peer.disk(), true, highest);
                 self.send(deps, Stage::Fencing, Purpose::TargetFence, fence);
             }
             Stage::Draining => self.start_pull(deps),
+            Stage::Pulling if self.pull.epoch < deps.cx.epoch() => self.resume_pull(deps),
             Stage::Pulling => {
                 let group = GroupIndex(self.group as u32);
                 let body = RequestBody::PullStatus { group };
                 self.send(deps, Stage::Pulling, Purpose::PullStatus, body);
             }
             Stage::Settling => self.settle(deps),
-            Stage::Promoting => self.promote(deps),
+            // The rebuilder proposes all promotions together.
+            Stage::Promoting => {}
             // These stages last only while their request is outstanding.
             Stage::Fencing | Stage::Starting | Stage::Flushing => {}
         }
@@ -224,20 +236,37 @@ impl Target {
         let Some(source) = selection::pull_source(replicas, now, volume, g, recent) else {
             return;
         };
-        self.pull.source = Some(source);
-        let source = replicas.peer(source);
+        (self.pull.source, self.pull.epoch) = (Some(source), deps.cx.epoch());
+        let body = RequestBody::PullStart(self.pull_order(deps, source));
+        self.send(deps, Stage::Starting, Purpose::PullStart, body);
+    }
+
+    fn resume_pull(&mut self, deps: &mut RebuildDeps<'_>) {
+        let Some(source) = self.pull.source else {
+            return self.reset();
+        };
+        self.pull.resuming = Some(deps.cx.epoch());
         let body = RequestBody::PullStart(PullStart {
-            group: GroupIndex(g as u32),
-            group_count: replicas.groups().len() as u32,
-            rebuild_epoch,
+            // No incarnation: the target keeps the one that it was given at the start.
+            source_incarnation: Incarnation(0),
+            ..self.pull_order(deps, source)
+        });
+        self.send(deps, Stage::Pulling, Purpose::PullStart, body);
+    }
+
+    fn pull_order(&self, deps: &RebuildDeps<'_>, source: PeerId) -> PullStart {
+        let source = deps.replicas.peer(source);
+        PullStart {
+            group: GroupIndex(self.group as u32),
+            group_count: deps.replicas.groups().len() as u32,
+            rebuild_epoch: self.member.rebuild_epoch,
             source: source.disk(),
             source_incarnation: source.incarnation(),
             source_address: source.address().to_owned(),
             bytes_per_second: deps.cx.config().rebuild_bytes_per_second,
             // The worker adds it if the cluster uses tickets.
             authority: None,
-        });
-        self.send(deps, Stage::Starting, Purpose::PullStart, body);
+        }
     }
 
     /// Makes the target count, and flushes it once it has applied its backlog.
@@ -255,14 +284,13 @@ impl Target {
         }
     }
 
-    fn promote(&mut self, deps: &mut RebuildDeps<'_>) {
-        let required = deps.replicas.group(self.group).required();
-        if !deps.replicas.any(required, Peer::is_failed) {
-            let members = [(self.group, self.peer())];
-            self.outstanding =
-                deps.reconfiguration
-                    .try_propose_in_sync(deps.cx, deps.replicas, &members);
-        }
+    /// Its group and peer, if its promotion can be proposed now.
+    pub fn promotion(&self, now: Time, replicas: &ReplicaSet) -> Option<(usize, PeerId)> {
+        let is_due = self.awaits_promotion()
+            && now >= self.next_at
+            && replicas.peer(self.peer()).is_healthy(now)
+            && !replicas.any(replicas.group(self.group).required(), Peer::is_failed);
+        is_due.then_some((self.group, self.peer()))
     }
 
     /// Enters Draining, and forgets earlier pulls except for the order of their sources.
@@ -293,6 +321,9 @@ impl Target {
             self.next_at = now.after(POLL_INTERVAL_MIN);
             self.pull.mark_source_used();
             self.pull.last_status = (now, 0);
+        } else if let Some(epoch) = self.pull.resuming.take() {
+            (self.pull.epoch, self.outstanding) = (epoch, false);
+            self.next_at = now.after(POLL_INTERVAL_MIN);
         }
     }
 
@@ -316,6 +347,8 @@ impl Target {
             PullState::Complete if self.is_own(progress) => {
                 (self.stage, self.next_at) = (Stage::Settling, Time(0));
             }
+            // The new epoch may have interrupted it. If not, it has still failed after resuming.
+            PullState::Failed if self.pull.epoch < cx.epoch() => {}
             PullState::None
             | PullState::Failed
             | PullState::NoSpace
@@ -338,14 +371,11 @@ impl Target {
         }
     }
 
-    pub fn on_proposal_decided(&mut self) {
-        if self.awaits_promotion() {
-            self.outstanding = false;
-        }
-    }
-
     pub fn on_aborted(&mut self, now: Time) {
         self.outstanding = false;
+        if self.pull.resuming.take().is_some() {
+            self.next_at = now.after(POLL_INTERVAL);
+        }
         match self.stage {
             Stage::Fencing => self.stage = Stage::Waiting,
             Stage::Draining | Stage::Starting => {
