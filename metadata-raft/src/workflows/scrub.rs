@@ -1,11 +1,11 @@
 //! Scrubs that the leader starts by itself.
 
-use ashlar_proto::ids::VolumeId;
+use ashlar_proto::ids::{DiskId, ReplicaState, VolumeId};
 
 use crate::clock::unix_ms;
 use crate::consensus::fault::Fault;
 use crate::context::Context;
-use crate::model::{Command, Operation, RequestKey};
+use crate::model::{Command, Operation, RequestKey, State, validate};
 
 /// Proposes scrubs once. Those that do not begin are still due, here or at another leader.
 pub(crate) async fn try_begin_scrubs(cx: &Context, volumes: Vec<VolumeId>, now_unix_ms: u64) {
@@ -22,10 +22,7 @@ pub(crate) async fn try_begin_scrubs(cx: &Context, volumes: Vec<VolumeId>, now_u
 /// Starts scrubs of volumes with a rolled-back replica. The scrub's primary excludes that
 /// replica, which is then rebuilt. The next heartbeat retries the volumes that are left.
 pub(crate) async fn scrub_rolled_back(cx: &Context, volumes: impl IntoIterator<Item = VolumeId>) {
-    let volumes: Vec<_> = volumes
-        .into_iter()
-        .take(crate::model::validate::BATCH_MAX)
-        .collect();
+    let volumes: Vec<_> = volumes.into_iter().take(validate::BATCH_MAX).collect();
     if volumes.is_empty() {
         return;
     }
@@ -34,4 +31,30 @@ pub(crate) async fn scrub_rolled_back(cx: &Context, volumes: impl IntoIterator<I
         "replicas were rolled back; scrubbing their volumes"
     );
     try_begin_scrubs(cx, volumes, unix_ms()).await;
+}
+
+/// Of the volumes that a disk wants scrubbed, those that are in sync there and have no scrub running.
+pub(crate) fn requested_scrubs(state: &State, disk: DiskId, ids: &[Vec<u8>]) -> Vec<VolumeId> {
+    let volumes = ids
+        .iter()
+        .filter_map(|id| state.volume(VolumeId::from_slice(id)?));
+    let due = volumes.filter(|volume| {
+        let mut replicas = volume.all_replicas();
+        state.running_scrub(volume.id) == 0
+            && replicas.any(|(_, r)| r.disk == disk && r.state == ReplicaState::InSync)
+    });
+    due.map(|volume| volume.id).collect()
+}
+
+/// Starts scrubs of volumes whose rebuild found bad blocks at its sources. The rebuilt replica may
+/// have the only intact copy. The next heartbeat retries the volumes that are left.
+pub(crate) async fn scrub_corrupt(cx: &Context, volumes: impl IntoIterator<Item = VolumeId>) {
+    let volumes: Vec<_> = volumes.into_iter().take(validate::BATCH_MAX).collect();
+    if !volumes.is_empty() {
+        tracing::warn!(
+            ?volumes,
+            "rebuilds found bad blocks; scrubbing their volumes"
+        );
+        try_begin_scrubs(cx, volumes, unix_ms()).await;
+    }
 }

@@ -18,7 +18,7 @@ use crate::leader::ticket_issuer::trust;
 use crate::model::{Command, Operation, RequestKey};
 use crate::planner::evict;
 use crate::rpc::convert;
-use crate::workflows::scrub::scrub_rolled_back;
+use crate::workflows::scrub::{requested_scrubs, scrub_corrupt, scrub_rolled_back};
 
 /// Nodes above which heartbeats are sent less often.
 const MANY_NODES: usize = 200;
@@ -83,6 +83,7 @@ pub(crate) async fn heartbeat(
     };
     let mut gone = Vec::new();
     let mut rolled_back = BTreeSet::new();
+    let mut corrupt = BTreeSet::new();
     let mut cut = false;
     let mut reports = Vec::new();
     {
@@ -138,6 +139,7 @@ pub(crate) async fn heartbeat(
                 liveness.unknown_replicas.hear(&state, id, &status.volumes);
                 let found = liveness.rollbacks.on(&state, id).into_iter();
                 rolled_back.extend(found.filter(|v| state.running_scrub(*v) == 0));
+                corrupt.extend(requested_scrubs(&state, id, &status.scrub_volumes));
                 let disk = liveness.layers_mut(id);
                 cut |= disk.hear(&state, status, id, &mut response);
             }
@@ -160,6 +162,7 @@ pub(crate) async fn heartbeat(
         cx.leader.snapshots.gc_hint().notify_one();
     }
     scrub_rolled_back(cx, rolled_back).await;
+    scrub_corrupt(cx, corrupt).await;
     if !gone.is_empty() {
         let command = Command {
             request: RequestKey::generate(),

@@ -78,6 +78,12 @@ pub fn disk_status(report: &DiskReport) -> DiskStatus {
         rebuilds: report.status.pulls.iter().map(rebuild_pace).collect(),
         replicas_max: report.status.store.replicas_max,
         hung: report.status.hung,
+        scrub_volumes: report
+            .status
+            .needs_scrub
+            .iter()
+            .map(|v| v.to_vec())
+            .collect(),
     }
 }
 
