@@ -89,6 +89,10 @@ planted_bugs! {
     MergeKeepsOlder, "S7", "Where two layers become one, the lower version of a block wins.";
     UnreadableIsCorrupt, "R8", "A location that fails three reads is overwritten as corrupt, whatever the error.";
     PagesLeak, "space", "A page that is left is not given back.";
+    SectorsBeforeIntent, "checkpoint", "Write-back changes sectors before its intent is durable.";
+    PackSlotFreedEarly, "space", "A pack slot is freed although a later record counts on it.";
+    FingerprintKept, "R7", "Write-back leaves the fingerprint of a chunk as it was.";
+    ShedsInheritedChunks, "G4", "A disk erases a chunk that a clone still inherits.";
     // Metadata.
     AnyoneChangesReplicas, "R0", "A change of the replicas is made whoever asks, in whatever epoch.";
     OpenKeepsRebuilds, "R1", "An open leaves rebuilds as they are.";

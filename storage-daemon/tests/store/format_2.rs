@@ -209,3 +209,58 @@ fn the_digest_tells_in_which_layer_a_block_is() {
     });
     assert_ne!(digests[0], digests[1]);
 }
+
+#[test]
+pub fn digests_follow_an_overwrite_through_a_power_cut_at_every_io() {
+    let mut h = packed();
+    h.call(write_layer(1, 0, 16, v(3), 1)).unwrap();
+    h.idle();
+    h.call(write_layer(1, 1, 1, v(4), 1)).unwrap();
+    h.flush(v(4), Version::ZERO);
+    while h.advance() {
+        for cut in [Cut::KeepAll, Cut::Sectors(h.disk.ios)] {
+            let mut after = Harness::open(h.disk.after_power_cut(cut), 2, 1);
+            after.idle();
+            after.check_digests(2, &format!("{cut:?} at I/O {}", h.disk.ios));
+        }
+    }
+    h.check_digests(2, "written back");
+}
+
+/// The overwrite is admitted without a reservation, because the trimmed block still has its slot.
+#[test]
+pub fn a_full_disk_keeps_the_slot_of_a_block_that_is_trimmed_and_written_again() {
+    let mut h = packed();
+    let mut page = 0;
+    while h
+        .call(write_layer(1 + page / 64, page % 64 * 16, 16, v(3), 1))
+        .is_ok()
+    {
+        page += 1;
+        h.idle();
+    }
+    // Each round writes later in the pass that applies the trim, until the slot is gone.
+    for steps in 0.. {
+        let (trimmed, written) = (v(4 + 2 * steps), v(5 + 2 * steps));
+        h.request(trim_layer(0, 1, 1, trimmed, 1));
+        h.tick();
+        (0..steps).for_each(|_| _ = h.advance());
+        let tag = h.request(write_layer(0, 1, 1, written, 1));
+        h.tick();
+        while h.advance() {
+            let stats = h.store.stats();
+            assert!(
+                stats.used_bytes <= stats.capacity_bytes,
+                "after {steps} steps"
+            );
+        }
+        if h.replies[&tag].is_err() {
+            return assert!(steps > 3, "the write never met the pass");
+        }
+        assert_eq!(
+            h.read_layer_checked(0, 1, 1, 1),
+            [(BlockState::Data, written)]
+        );
+        assert!(steps < 200, "the disk is not full");
+    }
+}

@@ -130,7 +130,7 @@ fn nothing_is_shed_in_format_1_or_after_the_fence_of_a_rebuild() {
 }
 
 #[test]
-fn a_parent_keeps_chunks_until_its_clone_no_longer_inherits_them() {
+pub fn a_parent_keeps_chunks_until_its_clone_no_longer_inherits_them() {
     for release in [
         leave(CLONE),
         StoreRequest::DropReplica { volume: CLONE },

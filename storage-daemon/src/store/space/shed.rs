@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ashlar_platform::clock::Time;
+use ashlar_platform::mutants::{PlantedBug, planted};
 use ashlar_proto::ids::{DiskId, Version};
 
 use crate::format::{ENTRY_BYTES, bits};
@@ -147,6 +148,7 @@ fn classify(index: &Index, disk: DiskId, slot: u32, from: u32, count: usize) -> 
         .iter()
         .flatten()
         .filter(|r| index.bases(r.slot).iter().any(|base| base.slot == slot));
+    let clones = clones.filter(|_| !planted(PlantedBug::ShedsInheritedChunks));
     let users = std::iter::once(replica).chain(clones.map(|r| &**r));
     let Some(departures) = users
         .map(|r| Departure::of(r, disk))

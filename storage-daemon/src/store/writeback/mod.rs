@@ -383,7 +383,9 @@ impl WriteBack {
                 {
                     pass.stage = Stage::IntentSync
                 }
-                Stage::IntentSync if checkpointer.is_idle() => {
+                Stage::IntentSync
+                    if checkpointer.is_idle() || planted(PlantedBug::SectorsBeforeIntent) =>
+                {
                     if !pass.has_packs || contents.wal.durable() >= pass.wait {
                         pass.stage = Stage::Sectors;
                     } else {

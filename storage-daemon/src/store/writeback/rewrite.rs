@@ -5,6 +5,7 @@
 //! - A block keeps its pack slot while a later record counts on it, even if it is erased. That
 //!   record hides it.
 
+use ashlar_platform::mutants::{PlantedBug, planted};
 use ashlar_proto::ids::{ChunkIndex, SnapshotNumber, Version};
 use ashlar_proto::wire::block_checksum;
 use bytes::Bytes;
@@ -148,6 +149,7 @@ impl Pass {
         );
         draft.apply_tombstones(replica, key, plan);
         if home.is_none()
+            && !planted(PlantedBug::PackSlotFreedEarly)
             && let Some(logged) = index.pages.get(&key)
         {
             let later = bits(logged.written())
@@ -170,7 +172,11 @@ impl Pass {
         self.queue_data(device, &mut draft, home);
 
         device.sector_generation += 1;
-        let mut outcome = Outcome::new(key, after - before);
+        let difference = match planted(PlantedBug::FingerprintKept) {
+            false => after - before,
+            true => Fingerprint::default(),
+        };
+        let mut outcome = Outcome::new(key, difference);
         for physical in home
             .into_iter()
             .chain(old_home.filter(|old| Some(*old) != home))
