@@ -13,7 +13,7 @@ pub(crate) const DATA_IN_PLACE: u32 = 1;
 /// Whether a tombstone over a block of unknown version makes the data in place useless as proof. A
 /// stale replica may have missed the trim, and still have that data. All have seen the older ones.
 pub(crate) fn casts_doubt(replica: &Replica, tombstone: Version) -> bool {
-    tombstone > replica.forget_below
+    tombstone > replica.forget_below.max(replica.applied_everywhere)
 }
 
 /// What a store knows about a bad block.

@@ -41,6 +41,8 @@ pub(crate) struct Replica {
     pub(crate) flatten_asked: bool,
     pub(crate) watermark: Version,
     pub(crate) forget_below: Version,
+    /// The highest earlier `forget_below` since the open. Every replica has applied the trims up to it.
+    pub(crate) applied_everywhere: Version,
     pub(crate) highest: Version,
     pub(crate) home_highest: Version,
     /// Batch that holds the newest Watermark record, 0: none.
@@ -67,6 +69,7 @@ impl Replica {
             flatten_asked: false,
             watermark: Version::ZERO,
             forget_below: Version::ZERO,
+            applied_everywhere: Version::ZERO,
             highest: Version::ZERO,
             home_highest: Version::ZERO,
             watermark_batch: 0,

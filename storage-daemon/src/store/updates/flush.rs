@@ -24,6 +24,7 @@ pub(crate) fn execute_flush(
         replica.watermark = watermark;
         replica.watermark_dirty = true;
     }
+    replica.applied_everywhere = replica.applied_everywhere.max(replica.forget_below);
     replica.forget_below = forget_below.min(replica.watermark);
     let is_review_due = replica.trims.reviews.is_due(replica.review_time());
     index.table_needs_check |= is_review_due;
