@@ -76,6 +76,8 @@ impl Reconciler {
             }
         };
         tokio::select! {
+            // A fixed order lets the simulator replay a seed.
+            biased;
             () = sleep(period) => {}
             () = applied => {}
             () = hinted => {}

@@ -12,6 +12,8 @@ mod monitor;
 mod options;
 mod rejoin;
 mod role_tracker;
+#[doc(hidden)]
+pub mod simulated;
 #[cfg(test)]
 mod tests;
 

@@ -7,3 +7,5 @@ pub mod prefetch;
 pub mod random;
 pub mod rlimit;
 pub mod timer_slack;
+#[doc(hidden)]
+pub mod virtual_clock;
