@@ -16,6 +16,8 @@ pub const MEMBERS: usize = 3;
 pub const DAEMONS: usize = 5;
 /// Machines on which volumes are used.
 pub const CLIENTS: usize = 8;
+/// The port of a storage daemon's disk.
+pub const DATA_PORT: u16 = 7301;
 /// Bytes of a disk: small, so that it can be filled.
 const DISK_SIZE: &str = "1GiB";
 /// Seconds without a daemon after which its replicas get others: some faults are longer, most are shorter.
@@ -251,7 +253,7 @@ impl Cluster {
             .args(["--node-name", &format!("node-{}", daemon + 1)])
             .args(["--data-dir".into(), self.directory.join(&name)])
             .args(["--admin-listen", &self.address(host, 7201)])
-            .args(["--data-listen", &self.address(host, 7301)])
+            .args(["--data-listen", &self.address(host, DATA_PORT)])
             .args(["--disk".into(), self.disk(daemon)]))
     }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::Result;
 use rustix::process::Signal;
 
-use super::cluster::{Cluster, DAEMONS, MEMBERS};
+use super::cluster::{Cluster, DAEMONS, DATA_PORT, MEMBERS};
 use super::ledger::Ledger;
 use super::network::{Host, Trouble};
 use super::process::Process;
@@ -94,6 +94,15 @@ enum Lasting {
     Trouble(u64),
     Disk(usize),
     Clock(Host),
+}
+
+/// A fault of a storage node that lasts until [`Driver::heal`].
+#[derive(Clone, Copy, Debug)]
+pub enum Outage {
+    /// Its daemon does not run.
+    Dead,
+    /// Its heartbeats work, but nobody reaches its disk.
+    DataPortBlocked,
 }
 
 /// Hurts and heals.
@@ -322,6 +331,24 @@ impl Driver {
         };
         let lasts = planned.lasts.as_secs_f64();
         self.timeline.say(format!("{told} ({lasts:.1} s)"));
+        Ok(())
+    }
+
+    /// Takes a storage node out.
+    ///
+    /// # Errors
+    /// As [`Driver::tend`].
+    pub fn begin_outage(&mut self, daemon: usize, outage: Outage) -> Result<()> {
+        match outage {
+            Outage::Dead => self.daemons[daemon].kill(Duration::MAX),
+            Outage::DataPortBlocked => {
+                let trouble = Trouble::Firewall(self.cluster.daemon_host(daemon), DATA_PORT);
+                self.troubles += 1;
+                self.cluster.network().begin(self.troubles, trouble)?;
+                let lasting = Lasting::Trouble(self.troubles);
+                self.lasting.push((Duration::MAX, lasting));
+            }
+        }
         Ok(())
     }
 

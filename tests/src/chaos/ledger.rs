@@ -365,6 +365,21 @@ impl Ledger {
         }
     }
 
+    /// Connects and writes one block durably. Returns whether the write was answered.
+    pub fn write_once(&self) -> bool {
+        let round = self.round();
+        let (first, count) = round.workload.everything()[0];
+        let request = Request {
+            kind: Kind::Write,
+            trim: false,
+            first,
+            count: count.min(8),
+            fua: true,
+        };
+        let session = self.connect();
+        session.is_some_and(|mut session| self.request(&round, &mut session, request).is_some())
+    }
+
     /// Reads everything that a round may have touched. `None` if the client went away.
     fn read_all(&self, round: &Round) -> Option<()> {
         let mut session = self.connect()?;

@@ -2,7 +2,7 @@
 //!
 //! [`schedule`] says from a seed what goes wrong, [`faults`] does it, [`ledger`] uses volumes and judges every answer with the
 //! simulator's oracle, [`verified`] has fio do the same in its way, [`snapshots`] and [`operator`] act beside them, [`verdict`] looks
-//! at what is left.
+//! at what is left, and [`status`] checks what the cluster reports.
 //!
 //! Invariants:
 //! - The seed decides what is done and when, not how the processes' threads interleave: a violation comes with everything that is
@@ -17,6 +17,7 @@ mod operator;
 mod process;
 mod schedule;
 mod snapshots;
+mod status;
 mod timeline;
 mod verdict;
 mod verified;
@@ -95,6 +96,7 @@ pub fn run(options: &Options) -> Result<Vec<String>> {
     }
     let fio_host = cluster.client_host(FIO_HOST);
     let mut fio_client = verified::serve(&cluster, fio_host)?;
+    status::check_healthy(&cluster, &timeline, &mut driver, false)?;
     timeline.say(format!("the cluster works; seed {}", options.seed));
 
     let allowed = |fault| options.faults.contains(&fault);
@@ -145,6 +147,8 @@ pub fn run(options: &Options) -> Result<Vec<String>> {
         &ledgers,
         &mut photographer,
     )?;
+    status::check_healthy(&cluster, &timeline, &mut driver, true)?;
+    status::check_outages(&cluster, &timeline, &mut driver, &ledgers)?;
     verdict::close(&cluster, &timeline, driver, &mut fio_client)?;
     println!(
         "\nlongest waits for an answer:\n{}",

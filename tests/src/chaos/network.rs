@@ -29,6 +29,8 @@ pub enum Trouble {
     Deaf(Host),
     /// Both.
     Cut(Host),
+    /// Nothing reaches this TCP port of the machine.
+    Firewall(Host, u16),
     /// So many percent of the packets from and to the machine are lost.
     Lossy(Host, u64),
     /// So many Mbit/s each way, with a queue; and late by some ms where the kernel can do that.
@@ -153,6 +155,7 @@ impl Network {
             Trouble::Mute(host) => format!("nothing from {} reaches anybody", self.name(host)),
             Trouble::Deaf(host) => format!("nothing reaches {}", self.name(host)),
             Trouble::Cut(host) => format!("{} is cut off", self.name(host)),
+            Trouble::Firewall(host, port) => format!("{} blocks port {port}", self.name(host)),
             Trouble::Lossy(host, percent) => {
                 format!("{} loses {percent} % of its packets", self.name(host))
             }
@@ -222,6 +225,9 @@ impl Network {
                     for end in [from(host), to(host)] {
                         rules += &format!("{end} numgen random mod 100 < {percent} drop\n");
                     }
+                }
+                Trouble::Firewall(host, port) => {
+                    rules += &format!("{} tcp dport {port} drop\n", to(host));
                 }
                 Trouble::Slow(..) => {}
             }

@@ -15,7 +15,7 @@ use super::snapshots::Photographer;
 use super::timeline::Timeline;
 
 /// Everything is redundant again within this time: several rebuilds that wait for each other, on a slow machine.
-const HEALED_WITHIN: Duration = Duration::from_secs(300);
+pub const HEALED_WITHIN: Duration = Duration::from_secs(300);
 /// Longest time for a process to end in order.
 const STOP_LIMIT: Duration = Duration::from_secs(60);
 /// Pause between two looks.

@@ -1,0 +1,191 @@
+//! The status oracle: what `ashlar cluster status` and `ashlar volume list` report must be true.
+//!
+//! - A cluster without faults is `ok`. Before the first fault it has no condition at all.
+//! - [`STATUS_DELAY`] after a fault that stays, a condition names the faulty node if it still has
+//!   replicas. From then on, neither the cluster nor a volume is `ok` with a replica there.
+//! - The volumes regain their redundancy without that node, and then open, read and write.
+//!
+//! Invariant: a sample counts only if the replicas were the same before and after it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use serde_json::Value;
+
+use super::cluster::{Cluster, DAEMONS};
+use super::faults::{Driver, Outage};
+use super::ledger::Ledger;
+use super::timeline::Timeline;
+use super::verdict::HEALED_WITHIN;
+
+/// Time for the status to reflect a fault. It is shorter than `--replace-after`, so that the faulty
+/// node still has replicas.
+const STATUS_DELAY: Duration = Duration::from_secs(15);
+/// Pause between two samples.
+const POLL: Duration = Duration::from_secs(1);
+
+fn rows(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn node_name(daemon: usize) -> String {
+    format!("node-{}", daemon + 1)
+}
+
+/// Waits until the cluster is `ok`. Advisories about earlier faults may remain if `was_hurt`.
+///
+/// # Errors
+/// If the machine fails.
+pub fn check_healthy(
+    cluster: &Cluster,
+    timeline: &Timeline,
+    driver: &mut Driver,
+    was_hurt: bool,
+) -> Result<()> {
+    let begun = Instant::now();
+    loop {
+        let status = cluster.ashlar(&["cluster", "status"]).unwrap_or_default();
+        let conditions = &status["conditions"];
+        if status["health"] == "ok" && (was_hurt || rows(conditions).next().is_none()) {
+            return Ok(());
+        }
+        if begun.elapsed() > HEALED_WITHIN {
+            let health = &status["health"];
+            timeline.violation(format!("a healthy cluster is {health}: {conditions}"));
+            return Ok(());
+        }
+        driver.tend_for(POLL)?;
+    }
+}
+
+/// Takes a node out for as long as the cluster needs to do without it, once in each way.
+///
+/// # Errors
+/// If the machine fails.
+pub fn check_outages(
+    cluster: &Cluster,
+    timeline: &Timeline,
+    driver: &mut Driver,
+    ledgers: &[Arc<Ledger>],
+) -> Result<()> {
+    for outage in [Outage::Dead, Outage::DataPortBlocked] {
+        if !timeline.violations().is_empty() {
+            break;
+        }
+        let replicas = cluster.ashlar(&["replica", "list"])?;
+        let has_replica = |d: &usize| rows(&replicas).any(|r| r["node"] == node_name(*d));
+        let daemon = (0..DAEMONS).find(has_replica).unwrap_or(0);
+        let node = node_name(daemon);
+        timeline.say(format!("{node} stays out: {outage:?}"));
+        driver.begin_outage(daemon, outage)?;
+        driver.tend_for(STATUS_DELAY)?;
+        watch_recovery(cluster, timeline, driver, &node)?;
+        for ledger in ledgers.iter().filter(|l| !(l.write_once() && l.settle())) {
+            timeline.violation(format!("{} does not serve without {node}", ledger.name));
+        }
+        driver.heal()?;
+        check_healthy(cluster, timeline, driver, true)?;
+    }
+    Ok(())
+}
+
+/// Samples the status until no volume needs the node any more.
+fn watch_recovery(
+    cluster: &Cluster,
+    timeline: &Timeline,
+    driver: &mut Driver,
+    node: &str,
+) -> Result<()> {
+    let begun = Instant::now();
+    while begun.elapsed() < HEALED_WITHIN {
+        // A command that times out on a slow machine is no violation.
+        if let Ok(Some(sample)) = Sample::take(cluster, node) {
+            if let Some(untruth) = sample.untruth(node) {
+                timeline.violation(format!("{untruth}: {}", sample.status["conditions"]));
+                return Ok(());
+            }
+            if sample.short.is_empty() {
+                timeline.say(format!("all volumes are redundant without {node}"));
+                return Ok(());
+            }
+        }
+        driver.tend_for(POLL)?;
+    }
+    timeline.violation(format!(
+        "volumes still lack the replicas of {node} after {HEALED_WITHIN:?}"
+    ));
+    Ok(())
+}
+
+/// What the cluster reports while a node is out, beside the truth.
+struct Sample {
+    status: Value,
+    volumes: Value,
+    /// The volumes with a replica that is on that node or not in sync.
+    short: BTreeSet<String>,
+    node_has_replicas: bool,
+}
+
+impl Sample {
+    /// `None`: the replicas changed meanwhile.
+    fn take(cluster: &Cluster, node: &str) -> Result<Option<Self>> {
+        let truth = || -> Result<_> {
+            let replicas = cluster.ashlar(&["replica", "list"])?;
+            let short = rows(&replicas).filter(|r| r["node"] == node || r["state"] != "in-sync");
+            let short = short.filter_map(|r| r["volume"].as_str().map(str::to_owned));
+            let short: BTreeSet<_> = short.collect();
+            Ok((short, rows(&replicas).any(|r| r["node"] == node)))
+        };
+        let before = truth()?;
+        let status = cluster.ashlar(&["cluster", "status"])?;
+        let volumes = cluster.ashlar(&["volume", "list"])?;
+        Ok((before == truth()?).then_some(Self {
+            status,
+            volumes,
+            short: before.0,
+            node_has_replicas: before.1,
+        }))
+    }
+
+    /// The first thing that the cluster reports wrongly or omits.
+    fn untruth(&self, node: &str) -> Option<String> {
+        let short = &self.short;
+        if self.status["health"] == "ok" && !short.is_empty() {
+            return Some(format!("the cluster is ok, but {short:?} lack replicas"));
+        }
+        let listed_ok = rows(&self.volumes).filter(|volume| volume["health"] == "ok");
+        let mut listed_ok = listed_ok.filter_map(|volume| volume["name"].as_str());
+        if let Some(name) = listed_ok.find(|name| short.contains(*name)) {
+            return Some(format!("{name} is listed as ok, but lacks replicas"));
+        }
+        let mut subjects = rows(&self.status["conditions"]).flat_map(|c| rows(&c["subjects"]));
+        let is_named = subjects.any(|s| s.as_str().is_some_and(|s| s.contains(node)));
+        (self.node_has_replicas && !is_named).then(|| format!("no condition names {node}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_false_ok_and_an_unnamed_node_are_violations() {
+        let untruth = |cluster: &str, volume: &str, subject: &str| {
+            let sample = Sample {
+                status: json!({"health": cluster, "conditions": [{"subjects": [subject]}]}),
+                volumes: json!([{"name": "a", "health": volume}, {"name": "b", "health": "ok"}]),
+                short: ["a".to_owned()].into(),
+                node_has_replicas: true,
+            };
+            sample.untruth("node-2").unwrap_or_default()
+        };
+        assert_eq!(untruth("degraded", "degraded", "/dev/sdb of node-2"), "");
+        assert!(untruth("ok", "degraded", "node-2").starts_with("the cluster is ok"));
+        assert!(untruth("degraded", "ok", "node-2").starts_with("a is listed as ok"));
+        assert!(untruth("degraded", "degraded", "a").starts_with("no condition names"));
+    }
+}
