@@ -103,6 +103,13 @@ planted_bugs! {
     SnapshotOfFormerHolder, "S5", "A snapshot is committed on the word of a holder of an earlier epoch.";
     UnpublishedAtOnce, "W12", "A node counts as one that has lost a shared volume while its holder may still serve it.";
     RemainsForgotten, "space", "Disks are not told to drop the replicas of deleted volumes.";
+    LostDisksKept, "liveness", "Replicas stay on a disk that is lost.";
+    NoOfflineRebuild, "liveness", "No daemon is ordered to rebuild a volume without a writer.";
+    NoEviction, "liveness", "A client that is gone for ever keeps its volume from being rebuilt.";
+    OfflineReplicasCount, "H1", "A replica on an offline disk counts towards its volume's health.";
+    SilentNodesUnreported, "status", "No condition names a node without heartbeats.";
+    BlockedPathsUnreported, "status", "No condition names a disk that other nodes cannot reach.";
+    HealthyDisksReported, "status", "Every disk is reported as nearly full.";
     RetriesRunAgain, "R0", "A command that is sent again is carried out again.";
     ReturnAfterOthers, "R11", "A client that was set aside gets its volume back although others had it.";
 }

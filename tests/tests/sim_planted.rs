@@ -57,6 +57,18 @@ const CAUGHT: &[(PlantedBug, World, u64)] = &[
 
 /// Random schedules provoke them too seldom, or other replicas make up for them: tests of the engines catch them, in these files.
 const ELSEWHERE: &[(&str, &[PlantedBug])] = &[
+    (
+        "tests/tests/sim_permanent.rs",
+        &[
+            LostDisksKept,
+            NoOfflineRebuild,
+            NoEviction,
+            OfflineReplicasCount,
+            SilentNodesUnreported,
+            BlockedPathsUnreported,
+            HealthyDisksReported,
+        ],
+    ),
     ("nbd-client/src/engine/tests/random.rs", &[ReadWithoutLease]),
     (
         "tests/src/sim/scenarios/corrupt_sources.rs",

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::address::DataAddress;
 use ashlar_proto::rpc::metadata as pb;
 
@@ -89,13 +90,15 @@ pub fn judge(facts: &Facts<'_>) -> Vec<Condition> {
     let mut found = Found::default();
     judge_members(&mut found, facts);
     for node in state.nodes() {
-        let missed = is_missed(state, view, node);
+        let missed = is_missed(state, view, node) && !planted(PlantedBug::SilentNodesUnreported);
         found.add(&rules::NODE_SILENT, missed, || node.name.clone());
     }
     for disk in state.disks() {
         judge_disk(&mut found, facts, disk);
     }
-    judge_data_paths(&mut found, view);
+    if !planted(PlantedBug::BlockedPathsUnreported) {
+        judge_data_paths(&mut found, view);
+    }
     for (disk, volume) in view.unknown_replicas() {
         let name = || format!("volume {volume} on {}", disk_name(view, disk));
         found.add(&rules::UNKNOWN_REPLICAS, true, name);
@@ -175,6 +178,7 @@ fn judge_disk(found: &mut Found, facts: &Facts<'_>, disk: &Disk) {
     });
     let (capacity, used) = view.space(disk);
     let is_full = used.saturating_mul(100) > capacity.saturating_mul(DISK_USED_PERCENT);
+    let is_full = is_full || planted(PlantedBug::HealthyDisksReported);
     found.add(&rules::DISK_FULL, is_full, name);
     let has_new_bad_blocks = facts
         .board

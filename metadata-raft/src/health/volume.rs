@@ -5,6 +5,7 @@
 //! - [`Status::Ok`] needs proof for every replica. What the leader merely presumes is not proof.
 //! - A snapshot is stored in its volume's replicas, and has their availability.
 
+use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{DiskId, ReplicaState};
 use ashlar_proto::rpc::metadata as pb;
 
@@ -206,6 +207,7 @@ pub(crate) fn redundancy(view: &View<'_>, volume: &Volume) -> VolumeHealth {
 pub(super) fn fault(view: &View<'_>, volume: &Volume, replica: &Replica) -> Option<Fault> {
     let rollbacks = &view.liveness.rollbacks;
     match view.evidence(replica.disk) {
+        Evidence::Offline if planted(PlantedBug::OfflineReplicasCount) => None,
         Evidence::Offline => Some(Fault::Offline),
         _ if replica.state != ReplicaState::InSync => Some(Fault::OutOfSync),
         _ if rollbacks.has(view.state, replica.disk, volume.id) => Some(Fault::RolledBack),

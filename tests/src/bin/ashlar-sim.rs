@@ -3,6 +3,7 @@
 //! - `--seed 42` replays one seed and prints its faults, configurations and serving clients.
 //!   `--verbose` adds every message.
 //! - `--seed 0 --count 100000` or `--hours 8` searches for seeds that violate an invariant.
+//! - `--permanent` runs clusters whose faults never heal.
 //! - `--shrink` minimises a failing run and prints the command that replays it.
 
 use std::collections::BTreeSet;
@@ -16,9 +17,12 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use ashlar_platform::planted::PlantedBug;
 use ashlar_tests::sim::cluster::Trace;
 use ashlar_tests::sim::node::Backend;
+use ashlar_tests::sim::permanent::{self, FaultKind, ObjectKind};
 use ashlar_tests::sim::run::{self, Less, Options, REQUESTS, Report, World};
 use ashlar_tests::sim::{seeds, shrink};
-use clap::Parser;
+use clap::{Parser, ValueEnum};
+
+ashlar_platform::override_clock_gettime!();
 
 /// Simulate clusters from seeds and check their invariants
 #[derive(Parser)]
@@ -38,6 +42,18 @@ struct Args {
     /// the first five
     #[arg(long, value_parser = world)]
     world: Option<World>,
+    /// Never heal faults, and check that the cluster recovers by itself and reports its state
+    #[arg(long, conflicts_with_all = [
+        "world", "shrink", "store", "no_damage", "no_reverts", "no_full_disks", "no_floors",
+        "splits", "without", "requests", "course",
+    ])]
+    permanent: bool,
+    /// With --permanent, draw only these faults
+    #[arg(long, requires = "permanent", value_delimiter = ',')]
+    faults: Vec<FaultKind>,
+    /// With --permanent, draw only these kinds of stored objects
+    #[arg(long, requires = "permanent", value_delimiter = ',')]
+    objects: Vec<ObjectKind>,
     /// Number of threads [default: one per CPU]
     #[arg(long)]
     threads: Option<NonZero<usize>>,
@@ -150,6 +166,9 @@ fn main() -> ExitCode {
     let args = Args::parse();
     let options = args.options();
     let first = args.first();
+    if args.permanent {
+        return run_permanent(&args, first, options.trace);
+    }
     if options.trace > Trace::Nothing {
         return one(&args, first, &options);
     }
@@ -175,6 +194,67 @@ fn main() -> ExitCode {
         search.started.elapsed().as_secs_f64()
     );
     exit(search.failed == 0)
+}
+
+/// Runs or replays seeds with permanent faults.
+fn run_permanent(args: &Args, first: u64, trace: Trace) -> ExitCode {
+    let mut options = permanent::Options {
+        planted: args.planted,
+        trace,
+        ..permanent::Options::default()
+    };
+    let mut flags = String::new();
+    if !args.faults.is_empty() {
+        options.faults.clone_from(&args.faults);
+        flags += &format!(" --faults {}", value_names(&args.faults));
+    }
+    if !args.objects.is_empty() {
+        options.objects.clone_from(&args.objects);
+        flags += &format!(" --objects {}", value_names(&args.objects));
+    }
+    if let Some(bug) = args.planted {
+        flags += &format!(" --planted {bug:?}");
+    }
+    let count = args.hours.map_or(args.count, |_| u64::MAX);
+    let threads = args.threads.or_else(|| available_parallelism().ok());
+    let (started, mut seeds, mut failed) = (Instant::now(), 0, 0);
+    let each = |report: permanent::Report| {
+        let seed = report.seed;
+        let mut lines = report.trace;
+        let violations = report.violations.iter();
+        lines.extend(violations.map(|text| format!("seed {seed} FAILED: {text}")));
+        seeds += 1;
+        if !report.violations.is_empty() {
+            failed += 1;
+            lines.push(format!("  {}", report.plan));
+            lines.push(format!("  ashlar-sim --permanent --seed {seed}{flags}"));
+        }
+        let is_read = (lines.iter()).all(|line| writeln!(std::io::stdout(), "{line}").is_ok());
+        let goes_on = match args.hours {
+            Some(hours) => started.elapsed() < hours,
+            None => failed == 0 || args.keep_going,
+        };
+        is_read && goes_on
+    };
+    seeds::in_parallel(
+        first..first.saturating_add(count),
+        threads.map_or(1, NonZero::get),
+        |seed| permanent::run(seed, &options),
+        each,
+    );
+    let seconds = started.elapsed().as_secs_f64();
+    // The reader may have closed the pipe.
+    let _ = writeln!(
+        std::io::stdout(),
+        "{seeds} seeds, {failed} failed, {seconds:.1} s"
+    );
+    exit(failed == 0)
+}
+
+fn value_names(values: &[impl ValueEnum]) -> String {
+    let values = values.iter().filter_map(ValueEnum::to_possible_value);
+    let names: Vec<_> = values.map(|value| value.get_name().to_owned()).collect();
+    names.join(",")
 }
 
 /// Looks for seeds that fail.

@@ -19,6 +19,7 @@ pub mod mirror;
 pub mod node;
 pub mod oracle;
 mod panics;
+pub mod permanent;
 pub mod run;
 pub mod scenarios;
 pub mod schedule;

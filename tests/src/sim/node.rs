@@ -29,11 +29,13 @@ use super::oracle::fences::Fences;
 
 /// Small, since every start of a daemon reads its metadata and its log.
 pub const DISK_BYTES: u64 = 64 << 20;
+/// Replicas that a disk can hold, unless it is formatted for more.
+const REPLICA_SLOTS: u32 = 4;
 /// A log that wraps around within a run.
 const LOG_BYTES_SMALL: u64 = 1 << 20;
 
-/// What formatting writes, offsets and bytes, by disk, size and whether the log is small.
-type Plans = BTreeMap<(DiskId, u64, bool), Vec<(u64, Bytes)>>;
+/// What formatting writes, offsets and bytes, by disk, size, replica slots and whether the log is small.
+type Plans = BTreeMap<(DiskId, u64, u32, bool), Vec<(u64, Bytes)>>;
 
 thread_local! {
     /// There are a few plans and thousands of clusters, each of which would have half a megabyte made and mapped for every disk.
@@ -207,7 +209,7 @@ impl Node {
         drift_ppm: u32,
         mut rng: Rng,
     ) -> Self {
-        let (disk, media) = fresh_disk(number, backend, disk_bytes, &mut rng);
+        let (disk, media) = fresh_disk(number, backend, disk_bytes, REPLICA_SLOTS, &mut rng);
         Self {
             number,
             state: NodeState::Down,
@@ -328,10 +330,28 @@ impl Node {
 
     /// The process ends, and another disk is put in place of this one.
     pub fn replace_disk(&mut self) {
+        self.reformat(REPLICA_SLOTS);
+    }
+
+    /// Ends the process, and formats the disk for this many replicas.
+    pub(super) fn reformat(&mut self, slots: u32) {
         self.drop_process();
         self.fences.dropped();
         let bytes = self.disk.size_bytes();
-        (self.disk, self.media) = fresh_disk(self.number, self.backend, bytes, &mut self.rng);
+        (self.disk, self.media) =
+            fresh_disk(self.number, self.backend, bytes, slots, &mut self.rng);
+    }
+
+    /// A stopped node with a copy of this disk, as if the process had been killed. Corruption is
+    /// copied, but temporary faults are not.
+    pub(super) fn twin(&self) -> Self {
+        let mut twin = Self::new(self.number, Backend::Memory, DISK_BYTES, 0, Rng::new(0));
+        twin.disk = self.disk.clone();
+        twin.disk.set_faults(DiskFaults::NONE);
+        twin.media = Rc::new(RefCell::new(self.media.borrow().clone()));
+        (twin.backend, twin.boots) = (self.backend, self.boots);
+        twin.kill();
+        twin
     }
 
     /// Saves the disk, with what the kernel has cached for it.
@@ -411,6 +431,7 @@ fn fresh_disk(
     number: u32,
     backend: Backend,
     bytes: u64,
+    slots: u32,
     rng: &mut Rng,
 ) -> (SimDisk, Rc<RefCell<Media>>) {
     let config = SimDiskConfig::with_size(bytes);
@@ -424,12 +445,12 @@ fn fresh_disk(
         bad_blocks: 0,
     };
     if backend == Backend::Disk {
-        format(&mut disk, &identity, rng);
+        format(&mut disk, &identity, slots, rng);
     }
     (disk, Rc::new(RefCell::new(Media::new(identity))))
 }
 
-fn format(disk: &mut SimDisk, identity: &StoreIdentity, rng: &mut Rng) {
+fn format(disk: &mut SimDisk, identity: &StoreIdentity, slots: u32, rng: &mut Rng) {
     // Drawn in any case, so that what follows is the same.
     let has_small_log = rng.coin() || disk.size_bytes() < DISK_BYTES;
     let options = FormatOptions {
@@ -438,10 +459,10 @@ fn format(disk: &mut SimDisk, identity: &StoreIdentity, rng: &mut Rng) {
         size_bytes: disk.size_bytes(),
         incarnation: identity.incarnation,
         log_bytes: has_small_log.then_some(LOG_BYTES_SMALL),
-        replica_slots: Some(4),
+        replica_slots: Some(slots),
     };
     PLANS.with_borrow_mut(|plans| {
-        let key = (options.disk, options.size_bytes, has_small_log);
+        let key = (options.disk, options.size_bytes, slots, has_small_log);
         let plan = plans
             .entry(key)
             .or_insert_with(|| match Store::format_plan(&options) {
@@ -541,7 +562,7 @@ pub(super) mod tests {
     fn a_disk_is_formatted_as_by_a_plan_of_its_own() {
         let mut rng = Rng::new(1);
         for _ in 0..8 {
-            let (disk, media) = fresh_disk(1, Backend::Disk, DISK_BYTES, &mut rng);
+            let (disk, media) = fresh_disk(1, Backend::Disk, DISK_BYTES, REPLICA_SLOTS, &mut rng);
             let superblock = disk.peek(SUPERBLOCK_OFFSETS[0], SECTOR);
             let geometry = Superblock::decode(&superblock).unwrap().geometry;
             let plan = Store::format_plan(&FormatOptions {

@@ -12,7 +12,7 @@ use super::history::Kind;
 use super::metadata::Shape;
 use super::node::{self, Backend, Node};
 use super::oracle::convergence::audit;
-use super::oracle::{self, space};
+use super::oracle::{self, conservation, space};
 use super::panics::caught;
 use super::scenarios::{
     clones, full_disks, growth, isolated_node, multi_attach, read_only, rollbacks, scrubs,
@@ -248,7 +248,7 @@ impl Report {
 
 /// Has the allocator keep the memory of a run for the next one. What glibc gives back to the kernel, it has again page by page; and it keeps twice
 /// as much as was ever freed in one piece (mallopt(3), `M_MMAP_THRESHOLD`).
-fn keep_memory() {
+pub(super) fn keep_memory() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| drop(black_box(Vec::<u8>::with_capacity(FREED_BYTES))));
 }
@@ -480,6 +480,7 @@ fn execute(cluster: &mut Cluster, schedule: &Schedule, world: World) -> Result<(
         finish(cluster)?;
     }
     judge(cluster)?;
+    conservation::check(cluster)?;
     if cluster.setup.shared {
         // Nobody else is let in as long as they are there.
         return Ok(());

@@ -59,17 +59,32 @@ pub fn many(
     options: &Options,
     mut each: impl FnMut(&Report) -> bool,
 ) -> Summary {
+    let mut summary = Summary::default();
+    let count = |report: Report| {
+        summary.add(&report);
+        each(&report)
+    };
+    in_parallel(seeds, threads, |seed| run(seed, options), count);
+    summary
+}
+
+/// Calls `run` for seeds on several threads, and `each` for the results, until it returns false.
+pub fn in_parallel<R: Send>(
+    seeds: Range<u64>,
+    threads: usize,
+    run: impl Fn(u64) -> R + Sync,
+    mut each: impl FnMut(R) -> bool,
+) {
     let next = AtomicU64::new(seeds.start);
     let stop = AtomicBool::new(false);
     let (send, receive) = sync_channel(16);
-    let mut summary = Summary::default();
     std::thread::scope(|scope| {
         for _ in 0..threads.max(1) {
-            let (send, next, stop, end) = (send.clone(), &next, &stop, seeds.end);
+            let (send, next, stop, run, end) = (send.clone(), &next, &stop, &run, seeds.end);
             scope.spawn(move || {
                 while !stop.load(Relaxed) {
                     let seed = next.fetch_add(1, Relaxed);
-                    if seed >= end || send.send(run(seed, options)).is_err() {
+                    if seed >= end || send.send(run(seed)).is_err() {
                         return;
                     }
                 }
@@ -77,11 +92,9 @@ pub fn many(
         }
         drop(send);
         for report in receive {
-            summary.add(&report);
-            if !each(&report) {
+            if !each(report) {
                 stop.store(true, Relaxed);
             }
         }
     });
-    summary
 }

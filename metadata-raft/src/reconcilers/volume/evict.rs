@@ -9,6 +9,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use ashlar_platform::planted::{PlantedBug, planted};
+
 use crate::consensus::role::leads;
 use crate::context::Context;
 use crate::leader::client_search::SEARCH_TIME;
@@ -42,6 +44,7 @@ pub(crate) async fn run(cx: Arc<Context>, replace_after: Duration) {
 
 /// A client is unreachable after `after`. `None`: this leader has not listened for long enough.
 async fn round(cx: &Context, after: Option<Duration>) {
+    let after = after.filter(|_| !planted(PlantedBug::NoEviction));
     let silent = cx.with_view(|state, view| {
         let silence = |client| view.liveness.client_silence(view.now, client);
         let is_silent = |client| after.is_some_and(|after| silence(client) >= Some(after));

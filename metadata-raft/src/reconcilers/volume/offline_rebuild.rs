@@ -4,6 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_platform::planted::{PlantedBug, planted};
+
 use crate::consensus::role::leads;
 use crate::context::Context;
 use crate::model::Volume;
@@ -16,7 +18,9 @@ pub async fn run(cx: Arc<Context>) {
     let mut role = cx.consensus.watch_role();
     while leads(&mut role).await {
         let progress = |volume: &Volume| progress_bytes(&cx, volume);
-        cx.with_view(|_, view| cx.leader.maintenance.plan(view, progress));
+        if !planted(PlantedBug::NoOfflineRebuild) {
+            cx.with_view(|_, view| cx.leader.maintenance.plan(view, progress));
+        }
         tokio::select! {
             () = tokio::time::sleep(PERIOD) => {}
             _ = role.changed() => {}

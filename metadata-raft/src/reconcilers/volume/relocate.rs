@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{DiskId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
 
@@ -88,7 +89,7 @@ impl Round {
             if let Some(balancing) = &mut balancing {
                 balancing.settled = settled;
             }
-            let lost = |disk| view.is_lost(disk, away);
+            let lost = |disk| view.is_lost(disk, away) && !planted(PlantedBug::LostDisksKept);
             let kept = |id: VolumeId| {
                 let volume = state.volume(id);
                 volume.is_some_and(|v| cx.leader.maintenance.keeps_epoch(v))

@@ -7,6 +7,7 @@
 //! - A frozen process executes nothing; what arrives for it waits, as in its kernel's buffers.
 
 mod control;
+pub(super) mod external;
 mod nodes;
 mod requests;
 mod sessions;
@@ -26,6 +27,8 @@ use metadata_raft::model::Service;
 use nbd_client::engine::{SessionCommand, SessionEvent};
 use storage_daemon::engine::EngineCommand;
 
+use self::external::External;
+pub(super) use self::requests::joined;
 use super::client::{Client, ClientState, Inbound, Pending};
 use super::frame::Frame;
 use super::history::History;
@@ -241,6 +244,8 @@ pub struct Cluster {
     pub(super) has_lost: bool,
     /// Times that a disk went back to an image.
     pub(super) rollbacks: u64,
+    /// Set if a control plane outside of this cluster replaces `metadata` and `workload`.
+    pub(super) external: Option<External>,
     rounds: u64,
     /// Kept, since one is needed at every step.
     engine_commands: Vec<EngineCommand>,
@@ -305,6 +310,7 @@ impl Cluster {
             refused: 0,
             has_lost: false,
             rollbacks: 0,
+            external: None,
             rounds: 0,
             engine_commands: Vec::new(),
             session_commands: Vec::new(),
@@ -379,9 +385,12 @@ impl Cluster {
         });
     }
 
-    /// Runs until a time, or until a rule is broken.
+    /// Runs until a time, until a rule is broken, or until an external control plane has work.
     pub fn run_until(&mut self, end: Time) {
         while self.problems.is_empty() {
+            if self.has_upcalls() {
+                return;
+            }
             let Some(next) = self.next_time().filter(|t| *t <= end) else {
                 break;
             };
@@ -505,6 +514,7 @@ impl Cluster {
             }
             Timer::ConnectTimeout { client, net } => self.connect_timeout(client, net),
             Timer::Watch { client } => self.watch(client),
+            Timer::Heartbeat if self.external.is_some() => {}
             Timer::Heartbeat => self.heartbeats(),
             Timer::Snapshot => self.snapshot_due(),
             Timer::SnapshotOver => self.snapshot_over(),

@@ -9,7 +9,7 @@ use super::super::metadata;
 use super::super::node::NodeState;
 use super::super::scenarios::clones;
 use super::super::schedule::MS;
-use super::{AUDIT, Cluster, HEARTBEAT_NS, Timer};
+use super::{AUDIT, Cluster, HEARTBEAT_NS, Timer, external};
 
 impl Cluster {
     pub(in crate::sim) fn node_network(&mut self, number: u32, event: NetworkEvent<Frame>) {
@@ -90,6 +90,9 @@ impl Cluster {
     }
 
     fn engine_command(&mut self, number: u32, command: EngineCommand) {
+        let Some(command) = self.divert_engine_command(number, command) else {
+            return;
+        };
         let Some(node) = self.nodes.get_mut(&number) else {
             return;
         };
@@ -138,7 +141,8 @@ impl Cluster {
                 let Some(target) = metadata::node_at(&address) else {
                     return;
                 };
-                let net = self.net.connect(self.now, HostId(number), HostId(target));
+                let to = external::route(self.external.as_ref(), number, target);
+                let net = self.net.connect(self.now, HostId(number), to);
                 node.peers.insert(net, peer);
                 self.note(|| format!("n{number} connects to n{target} (c{})", net.0));
             }

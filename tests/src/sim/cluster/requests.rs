@@ -200,7 +200,7 @@ impl Cluster {
     }
 }
 
-fn joined(segments: &[ReadSegment]) -> Vec<u8> {
+pub(in crate::sim) fn joined(segments: &[ReadSegment]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for segment in segments {
         match segment {

@@ -12,7 +12,7 @@ use super::super::frame::Frame;
 use super::super::metadata;
 use super::super::node::{self, NodeState};
 use super::super::scenarios::multi_attach;
-use super::{CONNECT_TIMEOUT_NS, Cluster, FIRST_CLIENT, Timer, hello};
+use super::{CONNECT_TIMEOUT_NS, Cluster, FIRST_CLIENT, Timer, external, hello};
 
 impl Cluster {
     /// Starts a client process that opens the volume.
@@ -121,6 +121,9 @@ impl Cluster {
     }
 
     fn session_command(&mut self, host: u32, command: SessionCommand) {
+        let Some(command) = self.divert_session_command(host, command) else {
+            return;
+        };
         let Some(client) = self.clients.get_mut(&host) else {
             return;
         };
@@ -135,7 +138,8 @@ impl Cluster {
                 let Some(target) = target else {
                     return;
                 };
-                let net = self.net.connect(self.now, HostId(host), HostId(target));
+                let to = external::route(self.external.as_ref(), host, target);
+                let net = self.net.connect(self.now, HostId(host), to);
                 self.note(|| format!("k{host} connects to n{target} (c{})", net.0));
                 if let Some(client) = self.clients.get_mut(&host) {
                     client.links.insert(

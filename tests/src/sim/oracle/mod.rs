@@ -16,6 +16,7 @@
 //! Zeroes are not unique. A read of zeroes is accepted if at least one trim (or the initial state) can
 //! explain it next to all other values: no false alarm, few misses.
 
+pub(super) mod conservation;
 pub(super) mod convergence;
 pub(super) mod fences;
 pub(super) mod holes;

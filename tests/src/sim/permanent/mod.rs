@@ -1,0 +1,120 @@
+//! Clusters whose faults never heal (docs/development/simulation.md, "Permanent faults").
+//!
+//! The data plane is that of the other mode. The control plane is a production metadata member, with
+//! its handlers and reconcilers, on a virtual clock. A binary that calls [`run`] must therefore call
+//! `ashlar_platform::override_clock_gettime!`.
+//!
+//! `plan` draws a run, `world` executes it, `daemon`, `probes` and `attachment` stand in for the processes
+//! around the engines, and `objects`, `users` and `faults` act on it. `recovery`, `status` and
+//! `copies` are the oracles.
+//!
+//! Invariants:
+//! - Between a fault and the recovery, no operator calls the metadata service.
+//! - The metadata cluster keeps its quorum.
+
+mod attachment;
+mod copies;
+mod daemon;
+mod executor;
+mod faults;
+mod ledger;
+mod objects;
+mod plan;
+mod probes;
+mod recovery;
+mod status;
+mod users;
+mod world;
+
+use ashlar_platform::planted::{PlantedBug, plant};
+use ashlar_platform::sim::Rng;
+use clap::ValueEnum as _;
+
+pub use self::plan::{FaultKind, ObjectKind, Plan};
+use self::world::World;
+use super::cluster::Trace;
+use super::panics::caught;
+use super::run::keep_memory;
+
+/// How to run seeds.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The faults that a seed draws from.
+    pub faults: Vec<FaultKind>,
+    /// The objects that a seed draws from.
+    pub objects: Vec<ObjectKind>,
+    /// A mutant to switch on.
+    pub planted: Option<PlantedBug>,
+    /// Lines to keep.
+    pub trace: Trace,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            faults: FaultKind::value_variants().to_vec(),
+            objects: ObjectKind::value_variants().to_vec(),
+            planted: None,
+            trace: Trace::Nothing,
+        }
+    }
+}
+
+/// The outcome of a seed.
+#[derive(Debug)]
+pub struct Report {
+    /// The seed.
+    pub seed: u64,
+    /// What the seed drew.
+    pub plan: Plan,
+    /// Each begins with the name of its oracle: `liveness`, `status`, `conservation` or `data`.
+    pub violations: Vec<String>,
+    /// The lines that [`Options::trace`] asked for.
+    pub trace: Vec<String>,
+}
+
+/// Runs a seed.
+pub fn run(seed: u64, options: &Options) -> Report {
+    keep_memory();
+    let _planted = options.planted.map(plant);
+    let mut rng = Rng::new(seed);
+    let plan = Plan::draw(&mut rng, options);
+    let mut world = None;
+    let result = caught(|| execute(world.insert(World::new(&plan, options.trace, rng)?), &plan));
+    let (mut violations, trace) = world.map(World::into_output).unwrap_or_default();
+    violations.extend(result.err());
+    Report {
+        seed,
+        plan,
+        violations,
+        trace,
+    }
+}
+
+/// An error is a violation after which the run cannot go on.
+fn execute(world: &mut World, plan: &Plan) -> Result<(), String> {
+    world.cluster.tell(|| plan.to_string());
+    objects::create_all(world, plan)?;
+    status::check_healthy(world)?;
+    for faults in &plan.episodes {
+        for fault in faults {
+            let pause_ms = world.cluster.rng.between(0, 2_000);
+            world.work_for(pause_ms)?;
+            // A loss since the last fault is Ashlar's, and must not be blamed on this one.
+            copies::check_conserved(world);
+            faults::inject(world, *fault)?;
+        }
+        let recovered = recovery::wait(world)?;
+        copies::check_conserved(world);
+        if !recovered {
+            return Ok(());
+        }
+    }
+    if plan.is_harmless() {
+        status::check_healthy(world)?;
+    }
+    copies::check_replicas(world);
+    objects::use_all(world)?;
+    copies::check_conserved(world);
+    Ok(())
+}

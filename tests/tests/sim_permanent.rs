@@ -1,0 +1,131 @@
+//! Simulated clusters whose faults never heal. `make test-long` runs 20,000 seeds.
+
+use ashlar_platform::planted::PlantedBug::{self, *};
+use ashlar_tests::e2e::times;
+use ashlar_tests::sim::cluster::Trace;
+use ashlar_tests::sim::permanent::FaultKind::{self, *};
+use ashlar_tests::sim::permanent::ObjectKind::{self, Attached, Detached};
+use ashlar_tests::sim::permanent::{self, Options, Report};
+use ashlar_tests::sim::seeds;
+
+ashlar_platform::override_clock_gettime!();
+
+/// `make test` is meant for two cores.
+const THREADS: usize = 2;
+/// Failures after which a run ends.
+const FAILURES_MAX: usize = 5;
+/// Seeds within which a mutant must be caught.
+const MUTANT_SEEDS: u64 = 100;
+
+/// A mutant, the faults and the object that expose it, and how its violation begins.
+const MUTANTS: &[(PlantedBug, &[FaultKind], ObjectKind, &str)] = &[
+    (LostDisksKept, &[BlankDisk], Attached, "liveness"),
+    (NoOfflineRebuild, &[BlankDisk], Detached, "liveness"),
+    (
+        NoEviction,
+        &[BlankDisk, AbsentClients],
+        Attached,
+        "liveness",
+    ),
+    (
+        OfflineReplicasCount,
+        &[DeadNode],
+        Detached,
+        "status: detached",
+    ),
+    (
+        SilentNodesUnreported,
+        &[DeadNode],
+        Detached,
+        "status: no condition",
+    ),
+    (
+        BlockedPathsUnreported,
+        &[Firewall],
+        Detached,
+        "status: no condition",
+    ),
+    (
+        HealthyDisksReported,
+        &[NewLeader],
+        Detached,
+        "status: a healthy",
+    ),
+    (UnreadableIsCorrupt, &[ReadErrors], Attached, "conservation"),
+    (
+        PullOverwritesIntact,
+        &[CorruptMetadata],
+        Attached,
+        "conservation",
+    ),
+];
+
+#[test]
+fn each_oracle_catches_its_mutants() {
+    for &(bug, faults, object, expected) in MUTANTS {
+        let run = |seed, planted| {
+            let options = Options {
+                faults: faults.to_vec(),
+                objects: vec![object],
+                planted,
+                ..Options::default()
+            };
+            permanent::run(seed, &options).violations
+        };
+        let is_caught = |seed: &u64| {
+            run(*seed, Some(bug))
+                .iter()
+                .any(|v| v.starts_with(expected))
+        };
+        let Some(seed) = (0..MUTANT_SEEDS).find(is_caught) else {
+            panic!("{bug:?} is not caught within {MUTANT_SEEDS} seeds");
+        };
+        println!("{bug:?}: seed {seed}");
+        assert_eq!(run(seed, None), Vec::<String>::new(), "without {bug:?}");
+    }
+}
+
+#[test]
+fn clusters_recover_from_permanent_faults_and_report_them() {
+    let count = times("ASHLAR_SIM_PERMANENT_SEEDS", 300, 20_000);
+    let options = Options::default();
+    let (mut failures, mut plans) = (Vec::new(), Vec::new());
+    let each = |report: Report| {
+        if !report.violations.is_empty() {
+            let (seed, violations) = (report.seed, report.violations);
+            failures.push(format!(
+                "ashlar-sim --permanent --seed {seed}: {violations:#?}"
+            ));
+        }
+        plans.push(report.plan);
+        failures.len() < FAILURES_MAX
+    };
+    seeds::in_parallel(
+        0..count,
+        THREADS,
+        |seed| permanent::run(seed, &options),
+        each,
+    );
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    for kind in options.faults {
+        assert!(plans.iter().any(|plan| plan.has(kind)), "no {kind:?}");
+    }
+    let without_spare = plans.iter().filter(|plan| plan.nodes == 3).count();
+    assert!(without_spare * 2 > plans.len());
+}
+
+#[test]
+fn a_seed_replays_to_the_nanosecond() {
+    let options = Options {
+        trace: Trace::Everything,
+        ..Options::default()
+    };
+    for seed in 0..6 {
+        let [first, second] = [(); 2].map(|()| permanent::run(seed, &options).trace);
+        assert!(first.len() > 100, "seed {seed} did nothing");
+        // Volume ids are drawn from the system, and only their order has an effect.
+        let time = |line: &String| line.split(']').next().map(str::to_owned);
+        let differs = first.iter().zip(&second).find(|(a, b)| time(a) != time(b));
+        assert_eq!((differs, first.len()), (None, second.len()), "seed {seed}");
+    }
+}
