@@ -3,14 +3,15 @@
 //! Invariants:
 //! - A primary is evicted only if a rebuild then becomes possible. Below feature level 5, it must
 //!   also be able to reattach.
+//! - An evicted client loses its grant only if a power loss keeps the rebuild waiting for it.
 //! - A round selects at most [`ROUND_MAX`] primaries.
 
 use std::collections::BTreeMap;
 
-use ashlar_proto::ids::{ClientId, Epoch, VolumeId};
+use ashlar_proto::ids::{ClientId, Epoch, ReplicaState, VolumeId};
 
 use super::{DiskView, offline_rebuild};
-use crate::model::{AttachMode, Operation, State};
+use crate::model::{AttachMode, Group, Operation, Replica, State};
 
 /// Holders that one round is about.
 pub const ROUND_MAX: usize = 100;
@@ -69,4 +70,33 @@ pub fn plan(
         }
     }
     found.into_values().collect()
+}
+
+/// The evicted clients to detach, because a rebuild waits for their return (R11, rule 6).
+/// `is_stalled`: whether a volume's maintenance makes no progress.
+pub(crate) fn plan_detaches(
+    state: &State,
+    view: &dyn DiskView,
+    is_silent: impl Fn(ClientId) -> bool,
+    is_stalled: impl Fn(VolumeId) -> bool,
+) -> Vec<(VolumeId, ClientId)> {
+    if !state.maintains_every_volume() {
+        return Vec::new();
+    }
+    // Only its store knows whether a replica is suspect. A new incarnation is a precondition.
+    let has_rebooted = |r: &Replica| {
+        let disk = state.disk(r.disk);
+        disk.is_some_and(|disk| disk.incarnation != r.incarnation)
+    };
+    let may_be_suspect = |group: &Group| {
+        let in_sync = group.iter().filter(|r| r.state == ReplicaState::InSync);
+        let mut live = in_sync.filter(|r| view.alive(r.disk)).peekable();
+        live.peek().is_some() && live.all(has_rebooted)
+    };
+    let blocking = state.neglected().filter_map(|id| {
+        let (volume, client) = (state.volume(id)?, state.absent(id)?.client);
+        let blocks = volume.groups.iter().any(may_be_suspect) && is_stalled(id);
+        (blocks && is_silent(client)).then_some((id, client))
+    });
+    blocking.take(ROUND_MAX).collect()
 }

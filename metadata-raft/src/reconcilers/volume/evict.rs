@@ -4,7 +4,7 @@
 //! - A new leader waits the full time again.
 //! - A client that is connected to any storage daemon is not evicted. It can still serve I/O, and
 //!   an eviction would block it until it reaches the metadata cluster.
-//! - A mistake only pauses I/O: the client reattaches when it learns of the eviction (R11).
+//! - A mistaken eviction only pauses I/O: the client reattaches when it learns of the eviction (R11).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use ashlar_platform::planted::{PlantedBug, planted};
 use crate::consensus::role::leads;
 use crate::context::Context;
 use crate::leader::client_search::SEARCH_TIME;
-use crate::model::{Command, RequestKey};
+use crate::model::{Command, Operation, RequestKey};
 use crate::planner::evict;
 
 /// Pause between rounds.
@@ -45,11 +45,22 @@ pub(crate) async fn run(cx: Arc<Context>, replace_after: Duration) {
 /// A client is unreachable after `after`. `None`: this leader has not listened for long enough.
 async fn round(cx: &Context, after: Option<Duration>) {
     let after = after.filter(|_| !planted(PlantedBug::NoEviction));
-    let silent = cx.with_view(|state, view| {
+    let (silent, blocking) = cx.with_view(|state, view| {
         let silence = |client| view.liveness.client_silence(view.now, client);
         let is_silent = |client| after.is_some_and(|after| silence(client) >= Some(after));
-        evict::plan(state, view, is_silent)
+        let is_stalled = |volume| cx.leader.maintenance.is_stalled(volume);
+        let blocking = evict::plan_detaches(state, view, is_silent, is_stalled);
+        (evict::plan(state, view, is_silent), blocking)
     });
+    for (volume, client) in blocking {
+        tracing::warn!(%volume, %client, "detaching an evicted client, because its volume's replicas lost power and cannot be rebuilt while it may return");
+        let command = Command {
+            request: RequestKey::generate(),
+            operation: Operation::DetachClient { volume, client },
+        };
+        // If the leader has changed, the next round plans again.
+        let _ = cx.consensus.propose(command).await;
+    }
     let clients = silent.iter().map(|s| s.client).collect();
     let missing = cx.leader.client_search.update(Instant::now(), &clients);
     for one in silent.iter().filter(|s| missing.contains(&s.client)) {

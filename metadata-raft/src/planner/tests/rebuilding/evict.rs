@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::model::AttachMode;
-use crate::planner::evict::plan;
+use crate::planner::evict::{plan, plan_detaches};
 
 const CLIENT: ClientId = ClientId([1; 16]);
 
@@ -71,4 +71,30 @@ fn a_dead_client_that_cannot_reattach_is_detached_only_for_a_rebuild() {
         care_for(&state, &view, caps, &Default::default()),
         orders(2)
     );
+}
+
+#[test]
+fn an_evicted_client_is_detached_only_if_a_power_loss_stalls_the_rebuild() {
+    let mut state = held(true);
+    raise_to_fifth_level(&mut state);
+    for node in [2, 3] {
+        stalls::change(&mut state, VOLUME, node, ReplicaState::InSync, 1);
+    }
+    let view = Fake::default();
+    let silent = plan(&state, &view, |_| true);
+    run(&mut state, silent[0].operation());
+    let detached = |state: &State, is_silent: bool, is_stalled: bool| {
+        plan_detaches(state, &view, |_| is_silent, |_| is_stalled)
+    };
+    for node in [2, 3] {
+        assert!(detached(&state, true, true).is_empty(), "{node} has power");
+        let rebooted = Disk {
+            incarnation: Incarnation(2),
+            ..state.disk(disk_id(node, 1)).unwrap().clone()
+        };
+        run(&mut state, Operation::RegisterDisk(rebooted));
+    }
+    assert_eq!(detached(&state, true, true), [(VOLUME, CLIENT)]);
+    assert!(detached(&state, false, true).is_empty());
+    assert!(detached(&state, true, false).is_empty());
 }
