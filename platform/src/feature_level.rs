@@ -17,7 +17,7 @@
 //! | 2 | The level in the Raft log; QoS limits; changes of a volume's replica count, placement, pool and labels; multi-attach; backup restores; node removal; rebuilds and scrubs of volumes attached read-only; client eviction and reattachment; forced detach from lost clients; cordoning of removed disks that return; rejection of outdated disk images |
 //! | 3 | Volume floors, which expose rolled-back replicas; forced promotion of such a replica |
 //! | 4 | Disk format 2; group splits; scrub checkpoints; time zones and `0/6` steps in schedules |
-//! | 5 | Repairs that need no operator; see docs/internals/metadata.md |
+//! | 5 | Disk format 3; maintenance of every volume without a writer; eviction of any client; reinstalled nodes; rebuilds that outlive an epoch |
 
 use std::fs;
 use std::io;
