@@ -24,10 +24,6 @@ use crate::planner::offline_rebuild::{self, Caps, Orders, Turns};
 /// for this long, so that they can reattach.
 const NEW_LEADER_DELAY: Duration = Duration::from_secs(5);
 
-/// The same for a published volume that the new leader finds cleanly closed. A rolling upgrade may
-/// change the leader in the middle of that node's handover.
-const NEW_LEADER_PUBLISHED_DELAY: Duration = Duration::from_secs(30);
-
 /// Lifetime of a request for a clean close.
 const SETTLE_FOR: Duration = Duration::from_secs(60);
 
@@ -72,10 +68,6 @@ impl MaintenanceBoard {
         if board.orders.is_none() {
             board.leads_since = Some(now);
             board.turns = Turns::default();
-            for volume in state.volumes().filter(|v| may_await_handover(state, v)) {
-                let until = now + NEW_LEADER_PUBLISHED_DELAY;
-                board.reserved.entry(volume.id).or_insert(until);
-            }
         }
         let before = board.orders.take().unwrap_or_default();
         board.turns.look(state, now, &before, progress);
@@ -164,12 +156,6 @@ impl Board {
         let is_new_leader = !is_held && since.is_none_or(|since| since < NEW_LEADER_DELAY);
         is_new_leader || self.reserved.contains_key(&volume)
     }
-}
-
-/// Whether a volume may have been closed for a handover, and could now get maintenance.
-fn may_await_handover(state: &State, volume: &Volume) -> bool {
-    let is_closed = volume.opened_once && volume.is_at_rest() && volume.readers.is_empty();
-    is_closed && !volume.publications.is_empty() && state.maintains_every_volume()
 }
 
 fn has(orders: &Orders, node: NodeId, volume: VolumeId) -> bool {

@@ -9,6 +9,7 @@ use ashlar_proto::descriptor::MAX_REPLICAS;
 use ashlar_proto::ids::{Epoch, ReplicaState, SnapshotId, SnapshotNumber};
 
 use super::apply::eviction::check_absent;
+use super::apply::handover::check_returning;
 use super::apply::modify::may_go;
 use super::apply::sharing::check_sharing;
 use super::indexes::VolumeIndexes;
@@ -349,6 +350,7 @@ pub fn check_state(state: &State) -> Check {
     }
     check_sharing(state)?;
     check_absent(state)?;
+    check_returning(state)?;
     check_trash(state)?;
     check_mirrors(state)?;
     indexes.count_node_uses(state.sharing.values().flat_map(|s| s.nodes()), true);

@@ -45,6 +45,7 @@ pub use self::apply::apply;
 pub use self::apply::force_promote::Promotion;
 pub(crate) use self::apply::force_promote::already_in_sync;
 pub use self::apply::groups::FirstSplit;
+pub(crate) use self::apply::handover::HANDOVER_LEVEL;
 pub use self::apply::migration::Migration;
 pub(crate) use self::apply::no_such_pool;
 pub use self::apply::publications::attacher_id;
@@ -120,6 +121,8 @@ pub struct State {
     sharing: BTreeMap<VolumeId, Sharing>,
     /// Of volumes whose client was set aside: what it was granted (R11).
     absent: BTreeMap<VolumeId, Attachment>,
+    /// Grants of clients that closed a published volume for a restart, while its epoch is unchanged.
+    returning: BTreeMap<VolumeId, Attachment>,
     floors: Floors,
     rebuilt: rebuilt::Rebuilt,
     splits: BTreeMap<VolumeId, FirstSplit>,
@@ -391,6 +394,7 @@ impl State {
             if self.level().0 >= rebuilt::LEVEL {
                 self.rebuilt.follow(&before, &next);
             }
+            self.follow_handover(&before, &next);
             self.indexes.update(&before, false);
         }
         let next = Arc::new(next);

@@ -5,6 +5,7 @@ pub(super) mod disks;
 pub(super) mod eviction;
 pub(super) mod force_promote;
 pub(super) mod groups;
+pub(super) mod handover;
 pub(super) mod labels;
 pub(super) mod migration;
 pub(super) mod modify;
@@ -85,7 +86,7 @@ impl Operation {
             Self::ResizeVolume { .. } => 8,
             Self::DeleteVolume(_) | Self::TrashVolume { .. } => 9,
             Self::OpenVolume(_) => 10,
-            Self::CloseVolume { .. } => 11,
+            Self::CloseVolume { .. } | Self::CloseToReturn { .. } => 11,
             Self::ChangeReplicas(_) => 12,
             Self::BeginRebuild { .. } => 13,
             Self::MoveReplica { .. } => 14,
@@ -232,6 +233,12 @@ fn execute(state: &mut State, operation: &Operation) -> Response {
             epoch,
             clean,
         } => state.close_volume(*volume, *client, *epoch, *clean),
+        Operation::CloseToReturn {
+            volume,
+            client,
+            epoch,
+            clean,
+        } => state.close_to_return(*volume, *client, *epoch, *clean),
         Operation::ChangeReplicas(change) => state.change_replicas(change),
         Operation::BeginRebuild {
             volume,

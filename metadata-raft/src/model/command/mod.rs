@@ -445,6 +445,17 @@ pub enum Operation {
         /// The new node.
         node: Node,
     },
+    /// [`Self::CloseVolume`] by a client whose next process reopens the volume.
+    CloseToReturn {
+        /// The volume.
+        volume: VolumeId,
+        /// Its primary.
+        client: ClientId,
+        /// The current epoch.
+        epoch: Epoch,
+        /// Drained and flushed on every in-sync replica.
+        clean: bool,
+    },
 }
 
 impl Operation {
@@ -548,6 +559,7 @@ impl Operation {
             | Self::ExpireTrash { .. } => trash::LEVEL,
             Self::ChangeMirror(..) | Self::ReservePoint(..) => mirror::LEVEL,
             Self::ReplaceNode { .. } => REPLACE_NODE_LEVEL,
+            Self::CloseToReturn { .. } => super::HANDOVER_LEVEL,
         }
     }
 }

@@ -98,6 +98,7 @@ pub(super) enum Record {
     Trashed(VolumeId, TrashEntry),
     Mirror(Arc<Mirror>),
     RetiredEpoch(Epoch),
+    Returning(VolumeId, Attachment),
 }
 
 fn config() -> bincode::config::Configuration<
@@ -145,6 +146,7 @@ impl State {
             idle: self.idle.clone(),
             sharing: self.sharing.clone(),
             absent: self.absent.clone(),
+            returning: self.returning.clone(),
             floors: self.floors.clone(),
             rebuilt: self.rebuilt.clone(),
             splits: self.splits.clone(),
@@ -265,6 +267,9 @@ impl State {
         if self.mirrors.retired > Epoch(0) {
             put(Record::RetiredEpoch(self.mirrors.retired))?;
         }
+        for (volume, grant) in &self.returning {
+            put(Record::Returning(*volume, grant.clone()))?;
+        }
         let bytes = bincode::serde::encode_to_vec(Record::End(count), config())?;
         out.write_all(&(bytes.len() as u32).to_le_bytes())?;
         out.write_all(&bytes)?;
@@ -366,6 +371,7 @@ impl State {
             }
             Record::Mirror(mirror) => self.mirrors.insert(Arc::unwrap_or_clone(mirror)),
             Record::RetiredEpoch(epoch) => self.mirrors.retired = epoch,
+            Record::Returning(volume, grant) => drop(self.returning.insert(volume, grant)),
             Record::End(_) => {}
         }
         Ok(())

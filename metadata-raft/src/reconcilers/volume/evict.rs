@@ -4,7 +4,7 @@
 //! - A new leader waits the full time again.
 //! - A client that is connected to any storage daemon is not evicted. It can still serve I/O, and
 //!   an eviction would block it until it reaches the metadata cluster.
-//! - A mistaken eviction only pauses I/O: the client reattaches when it learns of the eviction (R11).
+//! - A mistaken eviction only pauses the I/O of a client that can reattach (R11). Any other stops.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -10,7 +10,7 @@ use super::sharing::{leave_sharing, share_volume};
 use super::{check_still_held, propose_volume};
 use crate::consensus::fault::{Fault, unexpected};
 use crate::context::Context;
-use crate::model::{Answer, Command, OpenVolume, Operation, view};
+use crate::model::{Answer, Command, HANDOVER_LEVEL, OpenVolume, Operation, view};
 use crate::rpc::cluster::nodes::check_level;
 use crate::rpc::convert::{self, client_key, volume_id};
 use crate::workflows::maintenance::{reserve_for_restart, retained_attachment, vacate};
@@ -100,11 +100,21 @@ pub(crate) async fn close_volume(
         }
         reserve_for_restart(cx, volume, client);
     }
-    let operation = Operation::CloseVolume {
-        volume,
-        client,
-        epoch: Epoch(request.epoch),
-        clean: request.clean,
+    let (epoch, clean) = (Epoch(request.epoch), request.clean);
+    let is_noted = request.returns && cx.consensus.state().level().0 >= HANDOVER_LEVEL;
+    let operation = match is_noted {
+        true => Operation::CloseToReturn {
+            volume,
+            client,
+            epoch,
+            clean,
+        },
+        false => Operation::CloseVolume {
+            volume,
+            client,
+            epoch,
+            clean,
+        },
     };
     propose_volume(cx, convert::request_key(&request.request_id)?, operation).await
 }

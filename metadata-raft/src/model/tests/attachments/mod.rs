@@ -1,6 +1,7 @@
 //! Commands that grant and revoke access to volumes.
 
 pub(super) mod eviction;
+mod handover;
 pub(super) mod maintenance;
 pub(super) mod publications;
 pub(super) mod readers;

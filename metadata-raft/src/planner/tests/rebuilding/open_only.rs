@@ -1,15 +1,9 @@
 //! Volumes that only have to be opened and closed.
 
-use std::time::Instant;
-
 use ashlar_proto::ids::SnapshotId;
 
 use super::*;
-use crate::leader::liveness::{Liveness, View};
-use crate::leader::maintenance::MaintenanceBoard;
-use crate::model::{
-    AttachMode, CloneVolume, CommitSnapshot, NewSnapshot, ReserveSnapshots, Source,
-};
+use crate::model::{CloneVolume, CommitSnapshot, NewSnapshot, ReserveSnapshots, Source};
 use crate::planner::{offline_rebuild, relocation};
 
 pub(in crate::planner::tests) const CLONE: VolumeId = VolumeId([8; 16]);
@@ -186,37 +180,4 @@ fn a_volume_that_nobody_ever_opened_waits_for_no_disk_that_is_away() {
     assert_eq!(heal(&state, &alone, |_| false), nothing);
     open(&mut state, VOLUME, CLIENT);
     assert!(look(&state).is_empty(), "there may be something by now");
-}
-
-#[test]
-fn a_new_leader_leaves_a_published_volume_to_a_restarting_client_for_a_while() {
-    let mut state = used(true);
-    raise_to_fifth_level(&mut state);
-    let publish = Operation::PublishVolume {
-        volume: VOLUME,
-        node: "n1".into(),
-        mode: AttachMode::Exclusive,
-    };
-    run(&mut state, publish);
-    let (board, mut liveness) = (MaintenanceBoard::default(), Liveness::default());
-    let began = Instant::now();
-    let scrub = Operation::BeginScrubs {
-        volumes: vec![VOLUME],
-        now_unix_ms: 1,
-    };
-    run(&mut state, scrub);
-    let is_ordered = [0, 10, 40].map(|seconds| {
-        let now = began + Duration::from_secs(seconds);
-        // A leader presumes all disks alive at first.
-        liveness.begin(now);
-        let view = View {
-            state: &state,
-            liveness: &liveness,
-            now,
-        };
-        board.plan(&view, |_| 0);
-        let mut orders = (1..=3).filter_map(|n| board.orders_for(&state, NodeId([n; 16])));
-        orders.any(|orders| !orders.volumes.is_empty())
-    });
-    assert_eq!(is_ordered, [false, false, true]);
 }
