@@ -296,8 +296,22 @@ impl Control {
                 let _ = rpc!(self.link, report_scrub, request).await;
                 None
             }
-            // No scrub here is long enough to need a checkpoint.
-            MetadataRequest::SaveScrub { .. } => None,
+            MetadataRequest::SaveScrub {
+                epoch,
+                number,
+                checkpoint,
+            } => {
+                let request = pb::SaveScrubRequest {
+                    volume_id,
+                    client_id,
+                    epoch: epoch.0,
+                    number,
+                    checkpoint: Some((*checkpoint).into()),
+                };
+                // The watch delivers the outcome, and the session retries.
+                let _ = rpc!(self.link, save_scrub, request).await;
+                None
+            }
             other => panic!("a client without multi-attach or readers asks {other:?}"),
         }
     }
