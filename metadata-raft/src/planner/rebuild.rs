@@ -158,7 +158,10 @@ pub fn plan(
 
 /// Whether the disk of a replica that is behind lives, and is not too full for it.
 pub(super) fn can_begin(state: &State, view: &dyn DiskView, replica: &Replica) -> bool {
-    view.alive(replica.disk) && !is_stranded(state, view, replica)
+    // Each failed attempt would restart the rebuild of its successor (R7).
+    let is_replaced = replica.leaving_for.is_some_and(|to| view.alive(to))
+        && !has_room(state, view, replica.disk);
+    view.alive(replica.disk) && !is_stranded(state, view, replica) && !is_replaced
 }
 
 /// Whether a replica that was never whole lies on a disk that became too full for it. One that was only catches up.

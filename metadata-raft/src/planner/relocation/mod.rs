@@ -8,7 +8,7 @@
 //! Invariants:
 //! - The order is: lost disks and `last_replica`, targets without space or without a disk, draining
 //!   disks, `anti_affinity`, `migrate`, `spread`. `locality` and `rebalance` wait while any of these
-//!   waits.
+//!   waits. `full_disk` comes last, and never waits.
 //! - Groups with the fewest live in-sync replicas come first, and clones after all other volumes.
 //!   Ids break ties.
 //! - A replica that clones depend on leaves a live disk after them. From an offline disk it moves
@@ -20,6 +20,7 @@
 //!   lower cap, so that they delay a repair only briefly.
 
 pub mod anti_affinity;
+mod full_disk;
 pub(crate) mod last_replica;
 pub mod locality;
 pub mod migrate;
@@ -63,7 +64,7 @@ impl Default for Caps {
 pub enum Reason {
     /// Its disk is lost, or is offline while its group has too few other replicas.
     Lost,
-    /// It was never whole, and its disk became too full to make it so, or went away before it had anything.
+    /// Its disk is too full to bring it into sync, or went away before it had anything.
     /// Or it is out of sync, on a node that reaches no source.
     Stranded,
     /// Its disk is to be emptied.
@@ -224,15 +225,17 @@ pub fn plan(
         spread::plan(state, view, &mut placer, kept, budget, &mut plan);
     }
     let busy = plan.waiting > 0 || !plan.moves.is_empty() || !plan.spread.is_empty();
-    if let Some(balancing) = balancing.filter(|_| !busy) {
-        let moves = locality::plan(state, &mut placer, budget, &balancing.settled);
-        if !moves.is_empty() {
-            plan.moves.extend(moves);
-            return plan;
+    let Some(balancing) = balancing else {
+        return plan;
+    };
+    if !busy {
+        let mut moves = locality::plan(state, &mut placer, budget, &balancing.settled);
+        if moves.is_empty() {
+            moves = rebalance::plan(state, view, &mut placer, budget, unfit, kept, balancing);
         }
-        let moves = rebalance::plan(state, view, &mut placer, budget, unfit, kept, balancing);
         plan.moves.extend(moves);
     }
+    full_disk::plan(state, view, &mut placer, unfit, kept, budget, &mut plan);
     plan
 }
 

@@ -304,3 +304,30 @@ fn volumes_that_are_kept_as_they_are_take_no_place_from_others() {
     let moved: Vec<_> = plan.moves.iter().map(|m| m.volume).collect();
     assert_eq!((moved, plan.waiting), (vec![other], 1));
 }
+
+#[test]
+fn a_replica_that_cannot_catch_up_on_a_full_disk_gets_another_disk() {
+    let (mut state, _) = cluster(4, 1, FailureDomain::Node);
+    let [full, spare] = [1, 4].map(|n| disk_id(n, 1));
+    create(&mut state, 7, GIB, &[1, 2, 3].map(|n| disk_id(n, 1)));
+    open(&mut state, VOLUME, CLIENT);
+    for node in 1..=3 {
+        change(&mut state, VOLUME, node, ReplicaState::InSync, 1);
+    }
+    change(&mut state, VOLUME, 1, ReplicaState::Stale, 0);
+    let mut view = Fake::default();
+    view.used.insert(full, 94 * GIB);
+    assert!(balanced(&state, &view).is_empty(), "it catches up");
+    view.used.extend([(full, 96 * GIB), (spare, 96 * GIB)]);
+    assert!(balanced(&state, &view).is_empty(), "no disk has space");
+    view.used.remove(&spare);
+    assert_eq!(balanced(&state, &view), [(full, spare)]);
+    let (volume, from, to) = (VOLUME, full, spare);
+    run(&mut state, Operation::MoveReplica { volume, from, to });
+    assert!(balanced(&state, &view).is_empty());
+    assert!(
+        plan(&state, &view, Caps::default(), |_, _| true)
+            .begun
+            .is_empty()
+    );
+}
