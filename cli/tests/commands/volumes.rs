@@ -31,7 +31,8 @@ fn pool_and_volume_lifecycle() {
     c.stop_nodes(&[3]);
     let volume = c.json("volume show v");
     assert_eq!(volume["size_bytes"], 4u64 << 30);
-    assert_eq!(volume["health"], "ok");
+    assert_eq!(volume["health"], "degraded");
+    assert_eq!(volume["replicas_offline"], 1);
     let replicas = volume["replica_list"].as_array().unwrap();
     assert_eq!(replicas.len(), 3);
     for replica in replicas {
