@@ -196,11 +196,7 @@ impl Adviser<'_> {
             Obstacle::ClonesDepend => "its clones to leave the disk",
             Obstacle::DiskFull => "free space",
         };
-        let mut way_out = format!("{}.", obstacle.way_out());
-        if let Some(first) = way_out.get_mut(..1) {
-            first.make_ascii_uppercase();
-        }
-        Some(advice(format!("{wanted}: {obstacle}"), way_out))
+        Some(advice(format!("{wanted}: {obstacle}"), obstacle.way_out()))
     }
 
     /// The obstacle of work that needs a primary, if the volume has none that works.
