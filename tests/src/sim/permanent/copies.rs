@@ -20,11 +20,13 @@ pub(super) fn check_conserved(world: &mut World) {
 
 /// Stops expecting anything of what a fault has just destroyed or put out of reach.
 pub(super) fn write_off(world: &mut World) {
-    write_off_blocks(world, World::is_reachable);
+    let destroyed = write_off_blocks(world, World::is_reachable);
     for index in 0..world.objects.len() {
         let replicas = world.redundancy(world.objects[index].volume);
         let object = &mut world.objects[index];
-        if replicas.is_some_and(|replicas| replicas.usable == 0) {
+        // Then the replicas that remain are corrupt or outdated.
+        let lacks_blocks = destroyed.iter().any(|(hit, _)| *hit == index);
+        if lacks_blocks || replicas.is_some_and(|replicas| replicas.usable == 0) {
             (object.is_lost, object.is_in_use) = (true, false);
         }
     }

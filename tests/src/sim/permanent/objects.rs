@@ -34,7 +34,7 @@ pub(super) struct Object {
     /// Whether an application expects it to stay attached.
     pub is_in_use: bool,
     is_trashed: bool,
-    /// A fault took its last current replica, so it need not recover.
+    /// A fault took its last intact current replica, so it need not recover.
     pub is_lost: bool,
 }
 
