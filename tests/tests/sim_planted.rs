@@ -22,14 +22,13 @@ const THREADS: usize = 2;
 const CAUGHT: &[(PlantedBug, World, u64)] = &[
     (AckBeforeExclusion, World::Plain, 100),
     (AckAfterOne, World::Plain, 45),
-    (OldAnswersCount, World::Plain, 3465),
     (SkipReconcile, World::Plain, 0),
     (ReconcileOlder, World::Plain, 0),
     (IgnoreSuccessor, World::Plain, 0),
     (CloseWithoutFlush, World::Plain, 0),
     (FlushAnsweredByOne, World::Snapshots, 415),
     (FlushWithoutAsking, World::Plain, 0),
-    (WatermarkTooEarly, World::Plain, 905),
+    (WatermarkTooEarly, World::Plain, 2755),
     (ForgetUnflushed, World::Plain, 50),
     (TrustAnyLife, World::Plain, 50),
     (TargetsMissWrites, World::Plain, 120),
@@ -103,6 +102,7 @@ const ELSEWHERE: &[(&str, &[PlantedBug])] = &[
             FlushesForgotten,
             CareEndsSuspicion,
             ServeUnsettled,
+            OldAnswersCount,
         ],
     ),
     (

@@ -10,7 +10,11 @@ use super::{scenarios, sharing};
 
 #[test]
 fn each_is_seen_by_a_test() {
-    let tests: [(PlantedBug, fn()); 10] = [
+    let tests: [(PlantedBug, fn()); 11] = [
+        (
+            OldAnswersCount,
+            exclusion::a_response_from_before_an_exclusion_does_not_count,
+        ),
         (ReadInFlight, scenarios::a_read_returns_no_write_that_is_not_acknowledged),
         (
             OpenWithoutWait,

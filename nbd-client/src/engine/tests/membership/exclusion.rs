@@ -257,3 +257,23 @@ fn a_write_that_is_older_than_a_rebuild_does_not_wait_for_its_target() {
     w.run_for(Duration::from_millis(1000));
     assert_eq!(w.clients[c].answers.get(&old), Some(&DONE));
 }
+
+/// The second disk responds to the first attempt only after the exclusion. That attempt was not
+/// durable, and the second one reaches the disk half a second late.
+#[test]
+pub fn a_response_from_before_an_exclusion_does_not_count() {
+    for seed in 1..=4 {
+        let mut w = World::new(seed, 3, 1, 2);
+        w.rebuilds = false;
+        let c = w.open(|_| {});
+        w.run_for(Duration::from_millis(500));
+        w.pause(1, 350);
+        let tag = w.write(c, 0, 8, false);
+        w.run_for(Duration::from_millis(30));
+        w.slow_writes_to = Some(1);
+        w.crash_disk(2, 600_000);
+        w.run_for(Duration::from_millis(450));
+        assert!(!w.clients[c].answers.contains_key(&tag), "seed {seed}");
+        assert_eq!(w.answer(c, tag), DONE);
+    }
+}
