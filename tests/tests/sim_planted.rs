@@ -31,9 +31,9 @@ const CAUGHT: &[(PlantedBug, World, u64)] = &[
     (WatermarkTooEarly, World::Plain, 2755),
     (ForgetUnflushed, World::Plain, 50),
     (TrustAnyLife, World::Plain, 50),
-    (TargetsMissWrites, World::Plain, 120),
+    (TargetsMissWrites, World::Plain, 270),
     (PartialWritesOverlap, World::Plain, 0),
-    (SwitchWithoutDrain, World::Snapshots, 1090),
+    (SwitchWithoutDrain, World::Snapshots, 1190),
     (BelievesBadData, World::Plain, 410),
     (FenceAnsweredAtOnce, World::Plain, 305),
     (LowerEpochsAdmitted, World::Plain, 0),
@@ -51,7 +51,7 @@ const CAUGHT: &[(PlantedBug, World, u64)] = &[
     (UnpublishedAtOnce, World::Unpublished, 0),
     (RemainsForgotten, World::Plain, 0),
     (TrustRolledBack, World::Rollback, 0),
-    (ReconcileFromHighest, World::Rollback, 170),
+    (ReconcileFromHighest, World::Rollback, 270),
 ];
 
 /// Random schedules provoke them too seldom, or other replicas make up for them: tests of the engines catch them, in these files.
