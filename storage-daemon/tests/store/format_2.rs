@@ -264,3 +264,30 @@ pub fn a_full_disk_keeps_the_slot_of_a_block_that_is_trimmed_and_written_again()
         assert!(steps < 200, "the disk is not full");
     }
 }
+
+#[test]
+fn a_corrupt_sector_of_an_interrupted_pass_damages_only_its_replica() {
+    const OTHER: VolumeId = VolumeId([0x77; 16]);
+    let mut h = Harness::open(TestDisk::formatted(&options(8 << 20, 1 << 20)), 1, 1);
+    h.create(VOLUME, 1);
+    h.create(OTHER, 1);
+    h.call(write(0, 0, 16, v(1))).unwrap();
+    h.idle();
+    h.call(write(0, 3, 1, v(2))).unwrap();
+    h.flush(v(2), Version::ZERO);
+    while h.disk.superblock().checkpoint.unwrap().intent_frames == 0 {
+        assert!(h.advance());
+    }
+    let mut disk = h.disk.after_kill(Cut::LoseAll);
+    let geometry = disk.superblock().geometry;
+    let mut sectors = (0..geometry.page_count).map(|page| geometry.sector_offset(page) as usize);
+    let owned = sectors.find(|at| disk.current.bytes(at + 40..at + 56) == VOLUME.0);
+    disk.current[owned.unwrap() + 70] ^= 1;
+    let mut h = Harness::open(TestDisk::of_image(disk.current), 1, 1);
+    assert!(h.ready.unwrap().damaged);
+    for _ in 0..2 {
+        let damaged = [VOLUME, OTHER].map(|volume| h.store.replica(volume).unwrap().damaged);
+        assert_eq!(damaged, [true, false]);
+        h = Harness::open(h.shutdown(), 1, 1);
+    }
+}

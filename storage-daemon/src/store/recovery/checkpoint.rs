@@ -5,7 +5,7 @@
 //! - A change that precedes its chunk's image is harmless: the image replaces the result, and a
 //!   chunk that was empty at its turn has lost its fragments through such changes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::format::{
     ChainReader, CheckpointChange, CheckpointEntry, CheckpointRoot, Fingerprint, FormatError,
@@ -15,12 +15,15 @@ use crate::store::device::Device;
 use crate::store::index::chunk::Chunk;
 use crate::store::index::{Index, PageKey};
 
+/// Replica slots by physical page.
+pub(super) type PageOwners = BTreeMap<u32, BTreeSet<u32>>;
+
 /// The pages of an interrupted write-back pass.
 #[derive(Default)]
 pub(super) struct Intent {
     pub(super) keys: BTreeSet<PageKey>,
-    /// The physical pages that they had, or were to get.
-    pub(super) pages: BTreeSet<u32>,
+    /// The physical pages that they had, or were to get, with the slots of their replicas.
+    pub(super) pages: PageOwners,
 }
 
 /// Applies the frames of a chain to the index.
@@ -102,13 +105,10 @@ impl CheckpointLoader {
                 let (mut fragments, mut after) = (&entry.fragments[..], after);
                 if is_intent {
                     self.intent.keys.insert(key);
-                    self.intent.pages.extend(
-                        replica
-                            .fragments(key)
-                            .iter()
-                            .chain(fragments)
-                            .map(|f| f.physical),
-                    );
+                    for fragment in replica.fragments(key).iter().chain(fragments) {
+                        let owners = self.intent.pages.entry(fragment.physical).or_default();
+                        owners.insert(key.slot);
+                    }
                     (fragments, after) = (&[], Fingerprint::default());
                 }
                 replica.home_highest = replica.home_highest.max(highest);

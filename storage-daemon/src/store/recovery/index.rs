@@ -3,6 +3,7 @@
 //! Invariants:
 //! - The sectors are the truth. Any damage or contradiction discards the checkpoint, and a corrupt
 //!   checkpoint is not damage.
+//! - A corrupt sector is confined to a replica only by a checkpoint without contradictions.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -129,17 +130,20 @@ impl Recovery {
             device.superblock.page_high_water.div_ceil(64) as usize
         ]);
         let mut claim = |page: u32| self.owned.insert(page);
-        let mut is_sound =
-            self.scan.corrupt() == 0 && self.checkpointer.pages().iter().all(|page| claim(*page));
+        let mut is_consistent = self.checkpointer.pages().iter().all(|page| claim(*page));
         for replica in index.replicas.iter_mut().flatten() {
-            is_sound &= replica.finish_loading(&mut claim);
+            is_consistent &= replica.finish_loading(&mut claim);
         }
-        is_sound &= self.scan.to_fix().all(|page| !self.owned.contains(page));
+        let is_sound = is_consistent && self.scan.to_fix().all(|page| !self.owned.contains(page));
         let table = self.table_pages().to_vec();
         let distinct: BTreeSet<u32> = table.iter().copied().collect();
         let owns_pages =
             distinct.len() == table.len() && !table.iter().any(|page| self.owned.contains(*page));
-        if !(is_sound && owns_pages) && device.superblock.checkpoint.is_some() {
+        let is_intact = is_sound && owns_pages && self.scan.corrupt() == 0;
+        if !is_intact && device.superblock.checkpoint.is_some() {
+            if is_consistent && owns_pages {
+                self.owners = self.scan.take_owners();
+            }
             self.begin_full_scan(device, index);
             return false;
         }
@@ -150,7 +154,10 @@ impl Recovery {
         } else {
             self.discard_table(device, FormatError::Foreign);
         }
-        self.damage |= !is_sound;
+        match self.scan.victims(&self.owners).filter(|_| is_sound) {
+            Some(victims) => self.victims = victims,
+            None => self.damage = true,
+        }
         true
     }
 

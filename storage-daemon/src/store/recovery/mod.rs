@@ -13,8 +13,8 @@
 //!   superblock supply the marker. At or below it, a checksum mismatch makes a block bad. Above it,
 //!   the first invalid batch ends the WAL.
 //! - A missing batch at or below the marker, or a corrupt sector, slot or descriptor, is damage:
-//!   the incarnation changes, and every replica is damaged until rebuilt. No rollback is silent,
-//!   and corrupt space is reused only after the damage is recorded durably.
+//!   the incarnation changes, and every replica that it may concern is damaged until rebuilt. No
+//!   rollback is silent, and corrupt space is reused only after the damage is recorded durably.
 //! - Unreadable data above the marker may have been acknowledged, so losing it changes the
 //!   incarnation.
 //! - A new durable batch, the seal, follows the last accepted one before the store is ready.
@@ -134,6 +134,10 @@ pub(crate) struct Recovery {
     marker: u64,
     evidence: bool,
     bad_pages: BTreeSet<usize>,
+    /// What a discarded checkpoint knew of the pages of its intent.
+    owners: checkpoint::PageOwners,
+    /// The slots of replicas that have lost a sector.
+    victims: BTreeSet<u32>,
     damage: bool,
     /// Something above the marker is lost that may have been acknowledged.
     lost: bool,
@@ -444,6 +448,8 @@ impl Recovery {
 
     fn renew_superblock(&mut self, device: &mut Device, index: &mut Index) {
         self.damage |= index.resolve_links(&device.superblock) | detect_rollback(device);
+        let is_confined = !self.damage && !self.victims.is_empty();
+        self.damage |= is_confined;
         let rebooted = device.superblock.boot_id != self.boot_id && !device.superblock.clean;
         if rebooted || self.damage || self.lost {
             // The step depends on the boot: a node that is restored from an image and boots again
@@ -451,13 +457,16 @@ impl Recovery {
             device.superblock.incarnation.0 += 1 + u64::from(crc32c::crc32c(&self.boot_id) >> 8);
             self.changed = true;
         }
+        if is_confined {
+            self.spare_intact_replicas(&device.superblock, index);
+        }
         if self.damage {
             device.superblock.damage_incarnation = device.superblock.incarnation;
             tracing::error!(
                 disk = %device.superblock.disk,
                 corrupt_pages = self.scan.corrupt(),
                 corrupt_slots = self.slots.corrupt(),
-                "the disk lost durable data; its replicas must be rebuilt from other disks"
+                "the disk lost durable data; the affected replicas must be rebuilt from other disks"
             );
         }
         device.superblock.boot_id = self.boot_id;

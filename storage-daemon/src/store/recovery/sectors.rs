@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use ashlar_proto::ids::Version;
 
-use super::checkpoint::Intent;
+use super::checkpoint::{Intent, PageOwners};
 use crate::format::{
     Fingerprint, Fragment, Geometry, PAGE_SECTOR_BYTES, PackSector, PageSector, PageState, Sector,
 };
@@ -54,7 +54,7 @@ impl SectorScan {
         };
         let firsts: BTreeSet<u32> = intent
             .pages
-            .iter()
+            .keys()
             .map(|page| page - page % SECTORS_PER_BLOCK)
             .collect();
         firsts
@@ -65,6 +65,20 @@ impl SectorScan {
 
     pub(super) fn corrupt(&self) -> usize {
         self.corrupt.len()
+    }
+
+    /// The owners of the intent's pages. Ends the scan.
+    pub(super) fn take_owners(&mut self) -> PageOwners {
+        self.intent.take().unwrap_or_default().pages
+    }
+
+    /// The slots of the replicas with a corrupt sector. `None` if a sector's owner is unknown.
+    pub(super) fn victims(&self, owners: &PageOwners) -> Option<BTreeSet<u32>> {
+        let mut victims = BTreeSet::new();
+        for page in &self.corrupt {
+            victims.extend(owners.get(page)?);
+        }
+        Some(victims)
     }
 
     /// Pages whose sectors must be marked free.
@@ -86,7 +100,7 @@ impl SectorScan {
             if self
                 .intent
                 .as_ref()
-                .is_some_and(|intent| !intent.pages.contains(&page))
+                .is_some_and(|intent| !intent.pages.contains_key(&page))
             {
                 continue;
             }

@@ -5,10 +5,10 @@
 //! - Both copies are equal before the store is ready. Otherwise losing one after a torn update
 //!   could revive a dropped replica or a lower fence.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Recovery, SINGLE};
-use crate::format::{IO_BLOCK, ReplicaHeader, decode_body};
+use crate::format::{IO_BLOCK, ReplicaHeader, Superblock, decode_body};
 use crate::store::api::StoreCommand;
 use crate::store::device::io_queue::IoOwner;
 use crate::store::device::{Device, block_of};
@@ -22,7 +22,7 @@ pub(crate) struct SlotFixes {
     copies: BTreeMap<u32, Vec<Option<ReplicaHeader>>>,
     /// Neither copy is valid.
     corrupt: Vec<u32>,
-    /// One copy differs from the selected header.
+    /// A copy differs from the header that applies.
     mismatched: Vec<(u32, ReplicaHeader)>,
 }
 
@@ -78,6 +78,27 @@ impl Recovery {
             self.bodies.insert(slot, h.clone());
         }
         index.add(Replica::new(slot, h));
+    }
+
+    /// Carries the intact replicas over into a new damage incarnation. Their headers are written
+    /// after the superblock, so a crash leaves too many replicas corrupt, and never too few.
+    pub(super) fn spare_intact_replicas(&mut self, superblock: &Superblock, index: &mut Index) {
+        let is_intact = |replica: &Replica| {
+            let bases = index.bases(replica.slot).into_iter().map(|base| base.slot);
+            let mut sources = bases.chain([replica.slot]);
+            replica.header.sound >= superblock.damage_incarnation
+                && !sources.any(|slot| self.victims.contains(&slot))
+        };
+        let intact = index.replicas.iter().flatten().filter(|r| is_intact(r));
+        let intact: BTreeSet<u32> = intact.map(|replica| replica.slot).collect();
+        let fixes = &mut self.slots.mismatched;
+        fixes.retain(|(slot, _)| !intact.contains(slot));
+        let replicas = index.replicas.iter_mut().flatten();
+        for replica in replicas.filter(|replica| intact.contains(&replica.slot)) {
+            replica.header.sound = superblock.incarnation;
+            replica.header.generation += 1;
+            fixes.push((replica.slot, replica.header.clone()));
+        }
     }
 
     pub(super) fn on_body(&mut self, index: &mut Index, id: u64, bytes: Option<&[u8]>) {
