@@ -139,9 +139,9 @@ groups:
         annotations:
           runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarReplicaRolledBack.md"
           summary: >-
-            Replicas were rolled back and are not read
+            Replicas are corrupt or were rolled back, and are not read
           description: >-
-            A disk or node was restored from an earlier image. `ashlar cluster status` names the volumes.
+            A disk lost data, or was restored from an earlier image. `ashlar cluster status` names the volumes.
       - alert: AshlarVolumeNoReplicaSlots
         expr: >-
           max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarVolumeNoReplicaSlots"}) > 0

@@ -107,6 +107,7 @@ planted_bugs! {
     NoOfflineRebuild, "liveness", "No daemon is ordered to rebuild a volume without a writer.";
     NoEviction, "liveness", "A client that is gone for ever keeps its volume from being rebuilt.";
     OfflineReplicasCount, "H1", "A replica on an offline disk counts towards its volume's health.";
+    CorruptReplicasUnreported, "H1", "A disk reports the watermark of a corrupt replica as if it were intact.";
     SilentNodesUnreported, "status", "No condition names a node without heartbeats.";
     BlockedPathsUnreported, "status", "No condition names a disk that other nodes cannot reach.";
     HealthyDisksReported, "status", "Every disk is reported as nearly full.";

@@ -34,6 +34,12 @@ const MUTANTS: &[(PlantedBug, &[FaultKind], ObjectKind, &str)] = &[
         "status: detached",
     ),
     (
+        CorruptReplicasUnreported,
+        &[DamagedDisk],
+        Detached,
+        "status: detached",
+    ),
+    (
         SilentNodesUnreported,
         &[DeadNode],
         Detached,

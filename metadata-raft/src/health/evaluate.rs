@@ -236,8 +236,9 @@ fn judge_replicas(found: &mut Found, view: &View<'_>, volume: &Volume) {
     found.add(&rules::UNAVAILABLE, status == Status::Unavailable, name);
     found.add(&rules::WAITS, status == Status::Waiting, name);
     found.add(&rules::DEGRADED, status == Status::Degraded, name);
-    let went_back = |disk| view.liveness.rollbacks.has(view.state, disk, volume.id);
-    let has_rollback = volume.all_replicas().any(|(_, r)| went_back(r.disk));
+    let has_rollback = volume
+        .all_replicas()
+        .any(|(_, r)| view.has_lost_data(r.disk, volume.id));
     found.add(&rules::ROLLED_BACK, has_rollback, name);
     found.add(&rules::NO_SLOTS, lacks_slots(view, volume), name);
     let unmended = view.state.scrub(volume.id).counts.unmended_blocks;

@@ -46,7 +46,7 @@ pub const ROLLED_BACK: Rule = Rule {
     severity: "critical",
     wait: Duration::from_secs(60),
     impact: Degraded,
-    summary: "Replicas were rolled back and are not read",
+    summary: "Replicas are corrupt or were rolled back, and are not read",
     action: "Wait for the rebuild. If no other replica is left, see `ashlar replica promote`.",
 };
 

@@ -135,7 +135,7 @@ pub(super) fn describe(view: &View<'_>, disk: DiskId, fault: Fault) -> String {
     let name = disk_name(view, disk);
     match fault {
         Fault::Offline => format!("{name} {}", offline_reason(view, disk)),
-        Fault::RolledBack => format!("the replica on {name} was rolled back"),
+        Fault::RolledBack => format!("the replica on {name} is corrupt or was rolled back"),
         Fault::OutOfSync => format!("the replica on {name} is out of sync"),
         Fault::Doubted => format!("no other node has reached {name}"),
         Fault::Pending => format!("the new leader has yet to hear of {name}"),
@@ -205,12 +205,11 @@ pub(crate) fn redundancy(view: &View<'_>, volume: &Volume) -> VolumeHealth {
 }
 
 pub(super) fn fault(view: &View<'_>, volume: &Volume, replica: &Replica) -> Option<Fault> {
-    let rollbacks = &view.liveness.rollbacks;
     match view.evidence(replica.disk) {
         Evidence::Offline if planted(PlantedBug::OfflineReplicasCount) => None,
         Evidence::Offline => Some(Fault::Offline),
         _ if replica.state != ReplicaState::InSync => Some(Fault::OutOfSync),
-        _ if rollbacks.has(view.state, replica.disk, volume.id) => Some(Fault::RolledBack),
+        _ if view.has_lost_data(replica.disk, volume.id) => Some(Fault::RolledBack),
         Evidence::Doubted => Some(Fault::Doubted),
         Evidence::Pending => Some(Fault::Pending),
         Evidence::Confirmed => None,

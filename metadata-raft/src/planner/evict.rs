@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use ashlar_proto::ids::{ClientId, Epoch, ReplicaState, VolumeId};
 
 use super::{DiskView, offline_rebuild};
-use crate::model::{AttachMode, Group, Operation, Replica, State};
+use crate::model::{AttachMode, Group, Operation, Replica, State, Volume};
 
 /// Holders that one round is about.
 pub const ROUND_MAX: usize = 100;
@@ -51,12 +51,23 @@ pub fn plan(
         mode == AttachMode::Lasting
             || (mode == AttachMode::Exclusive && state.maintains_every_volume())
     };
+    // The scrub that would exclude such a replica needs a primary, too.
+    let needs_exclusion = |volume: &Volume| {
+        let mut disks = volume.all_replicas().map(|(_, replica)| replica.disk);
+        disks.any(|disk| view.has_lost_data(disk, volume.id))
+            && volume.groups.iter().all(|group| {
+                let mut in_sync = group.iter().filter(|r| r.state == ReplicaState::InSync);
+                in_sync.any(|r| view.alive(r.disk) && !view.has_lost_data(r.disk, volume.id))
+            })
+    };
+    let scrubbed = state.scrubbing().filter_map(|id| state.volume(id));
     let mut found = BTreeMap::new();
-    for volume in state.rebuilds().chain(behind) {
+    for volume in state.rebuilds().chain(behind).chain(scrubbed) {
         let holder = volume.holder.as_ref();
         let holder = holder.filter(|h| is_evictable(h.mode) && is_silent(h.client));
         if let Some(holder) = holder
-            && offline_rebuild::rebuildable(state, volume, view).is_some()
+            && (offline_rebuild::rebuildable(state, volume, view).is_some()
+                || needs_exclusion(volume))
         {
             let one = Silent {
                 volume: volume.id,

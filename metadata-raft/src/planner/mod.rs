@@ -46,6 +46,10 @@ pub trait DiskView {
     fn isolated_for(&self, _disk: DiskId) -> Option<Duration> {
         None
     }
+    /// Whether a volume's replica on the disk counts as in sync, but is corrupt or was rolled back.
+    fn has_lost_data(&self, _disk: DiskId, _volume: VolumeId) -> bool {
+        false
+    }
     /// Whether the daemon of its node said that it does not have the disk: it was taken out, or cannot be opened.
     fn is_gone(&self, disk: DiskId) -> bool;
     /// Whether rebuilds onto the disk get on, as far as heartbeats tell. None does where clients cannot reach a disk that is alive.

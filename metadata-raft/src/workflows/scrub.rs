@@ -28,7 +28,7 @@ pub(crate) async fn scrub_rolled_back(cx: &Context, volumes: impl IntoIterator<I
     }
     tracing::warn!(
         ?volumes,
-        "replicas were rolled back; scrubbing their volumes"
+        "replicas are corrupt or were rolled back; scrubbing their volumes"
     );
     try_begin_scrubs(cx, volumes, unix_ms()).await;
 }

@@ -172,7 +172,7 @@ pub struct StoreIdentity {
     pub incarnation: Incarnation,
     /// Whether this open drew a new incarnation.
     pub incarnation_changed: bool,
-    /// Whether this open found damage that no single block accounts for (every replica is `damaged`).
+    /// Whether this open found damage that no single block accounts for, so that replicas are `damaged`.
     pub damaged: bool,
     /// Blocks found bad by recovery.
     pub bad_blocks: u64,
@@ -439,7 +439,8 @@ pub struct LayerProgress {
     pub inherited_left: u64,
     /// Pages in use.
     pub pages: u64,
-    /// Its watermark, which the metadata leader compares with the floor (R12).
+    /// Its watermark, which the metadata leader compares with the floor (R12). Zero if the replica
+    /// is damaged, because it then vouches for no write.
     pub watermark: Version,
 }
 

@@ -13,7 +13,7 @@ use ashlar_platform::sim::{
     ConnectionId as NetId, DiskFaults, NetworkEvent, PowerCut, Rng, SimClock, SimDisk,
     SimDiskConfig,
 };
-use ashlar_proto::ids::{DiskId, Incarnation, Version};
+use ashlar_proto::ids::{DiskId, Incarnation, Version, VolumeId};
 use ashlar_proto::wire::{Request, RequestBody};
 use bytes::Bytes;
 use storage_daemon::engine::{
@@ -70,6 +70,8 @@ pub trait Engine {
     fn next_deadline(&self) -> Option<Time>;
     /// See [`DiskEngine::identity`].
     fn identity(&self) -> Option<StoreIdentity>;
+    /// Whether the real store holds a volume's replica as corrupt.
+    fn is_corrupt(&self, volume: VolumeId) -> bool;
     /// See [`Store::allow_format_2`].
     fn allow_format_2(&mut self) {}
     /// See [`Store::allow_format_3`].
@@ -93,6 +95,14 @@ impl<S: ChunkStore + 'static> Engine for DiskEngine<S> {
 
     fn identity(&self) -> Option<StoreIdentity> {
         DiskEngine::identity(self)
+    }
+
+    fn is_corrupt(&self, volume: VolumeId) -> bool {
+        let store: &dyn std::any::Any = self.store();
+        let replica = store
+            .downcast_ref::<Store>()
+            .and_then(|s| s.replica(volume));
+        replica.is_some_and(|replica| replica.damaged)
     }
 
     fn allow_format_2(&mut self) {
@@ -380,6 +390,11 @@ impl Node {
             .as_ref()?
             .identity()
             .map(|identity| identity.incarnation)
+    }
+
+    /// Whether the open store holds a volume's replica as corrupt.
+    pub fn is_corrupt(&self, volume: VolumeId) -> bool {
+        self.incarnation().is_some() && self.engine.as_ref().is_some_and(|e| e.is_corrupt(volume))
     }
 
     /// Whether its disk serves, or has failed.

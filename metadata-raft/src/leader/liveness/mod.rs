@@ -533,6 +533,10 @@ impl DiskView for View<'_> {
         }
     }
 
+    fn has_lost_data(&self, disk: DiskId, volume: VolumeId) -> bool {
+        self.liveness.rollbacks.has(self.state, disk, volume)
+    }
+
     fn alive(&self, disk: DiskId) -> bool {
         self.is_served(disk) && self.unreachable_for(disk).is_none()
     }

@@ -1,5 +1,6 @@
 //! Detection of rolled-back replicas from heartbeats (docs/internals/replication.md, R12). Clients
-//! check the floor themselves; this covers detached volumes.
+//! check the floor themselves; this covers detached volumes. A corrupt replica reports watermark
+//! zero, and so counts as rolled back.
 //!
 //! Invariant: a heartbeat may predate the floor. So a rollback needs several consecutive heartbeats
 //! below a floor that was known at the first of them.

@@ -144,13 +144,9 @@ fn index(group: usize) -> GroupIndex {
     GroupIndex(u32::try_from(group).unwrap_or(u32::MAX))
 }
 
-/// Whether a replica is in sync and was not rolled back.
+/// Whether a replica is in sync, and neither corrupt nor rolled back.
 fn is_current(volume: &Volume, replica: &Replica, view: &View<'_>) -> bool {
-    let went_back = view
-        .liveness
-        .rollbacks
-        .has(view.state, replica.disk, volume.id);
-    replica.state == ReplicaState::InSync && !went_back
+    replica.state == ReplicaState::InSync && !view.has_lost_data(replica.disk, volume.id)
 }
 
 fn live_in_sync_replica<'a>(

@@ -129,7 +129,7 @@ impl Store {
                 respond(out, p.tag, reply);
             }
             StoreRequest::LayerProgress => {
-                let progress = self.contents.index.layer_progress();
+                let progress = self.contents.index.layer_progress(&self.device.superblock);
                 respond(out, p.tag, Ok(StoreReply::LayerProgress(progress)));
             }
             StoreRequest::Stats => {

@@ -4,10 +4,13 @@
 //! - A request is canonicalized again on every attempt. This is safe because the set of canonical
 //!   layers only shrinks.
 
-use ashlar_proto::ids::SnapshotNumber;
+use ashlar_platform::mutants::{PlantedBug, planted};
+use ashlar_proto::ids::{SnapshotNumber, Version};
 use ashlar_proto::layers::LayerList;
 
 use super::Index;
+use super::replica::Replica;
+use crate::format::Superblock;
 use crate::store::api::{LayerProgress, PullBlock, StoreRequest};
 use crate::store::wal::Wal;
 
@@ -36,7 +39,11 @@ impl Index {
     }
 
     /// Progress of every replica, sorted by volume.
-    pub(crate) fn layer_progress(&self) -> Vec<LayerProgress> {
+    pub(crate) fn layer_progress(&self, superblock: &Superblock) -> Vec<LayerProgress> {
+        let is_damaged = |r: &Replica| {
+            r.header.sound < superblock.damage_incarnation
+                && !planted(PlantedBug::CorruptReplicasUnreported)
+        };
         let replicas = self.replicas.iter().flatten().map(|r| LayerProgress {
             volume: r.header.volume,
             revision: r.layers.revision,
@@ -44,7 +51,11 @@ impl Index {
             inherits: r.base.is_some(),
             inherited_left: self.inherited_left(r),
             pages: r.pages(),
-            watermark: r.watermark,
+            watermark: if is_damaged(r) {
+                Version::ZERO
+            } else {
+                r.watermark
+            },
         });
         let mut all: Vec<_> = replicas.collect();
         all.sort_by_key(|p| p.volume);

@@ -3,11 +3,13 @@
 //! Invariant: a fault writes off what it has destroyed in the same instant. Any later loss is
 //! Ashlar's.
 
-use ashlar_platform::sim::DiskFaults;
+use ashlar_platform::sim::{DiskFaults, SimDisk};
 use ashlar_proto::ids::{BLOCK_SIZE, ReplicaState};
 use ashlar_proto::rpc::metadata as pb;
 use bytes::Bytes;
-use storage_daemon::format::{SECTOR, SUPERBLOCK_OFFSETS, Superblock};
+use storage_daemon::format::{
+    Geometry, ReplicaHeader, SECTOR, SLOT_BYTES, SUPERBLOCK_OFFSETS, Superblock,
+};
 
 use super::attachment::Mode;
 use super::ledger::Ledger;
@@ -15,6 +17,7 @@ use super::plan::{Fault, FaultKind};
 use super::users::{COLD, HOT, Io, PAGE};
 use super::world::World;
 use super::{copies, objects};
+use crate::sim::cluster::Cluster;
 use crate::sim::metadata::{node_id, node_of};
 use crate::sim::schedule::{self, MS};
 
@@ -56,6 +59,7 @@ pub(super) fn inject(world: &mut World, fault: Fault) -> Result<(), String> {
         }
         FaultKind::ReadErrors => return fail_reads(world),
         FaultKind::CorruptMetadata => return corrupt_sources(world),
+        FaultKind::DamagedDisk => return damage_disk(world),
         FaultKind::Reboot => {
             let hosts = running(world);
             let host = world.cluster.rng.pick(&hosts).copied();
@@ -226,12 +230,13 @@ fn corrupt_sources(world: &mut World) -> Result<(), String> {
     world.close(index)?;
     world.run_until(WRITE_BACK_MS, |_| false)?;
     copies::check_conserved(world);
-    for host in hosts {
+    for &host in &hosts {
         // The restart empties the store's cache.
         restart_daemon(world, host, 10);
         corrupt_page_metadata(world, host, &ledger)?;
     }
     copies::write_off(world);
+    write_off_damage(world, &hosts)?;
     world.work_for(2_000)?;
     if is_in_use {
         world.open(index, Mode::Exclusive)?;
@@ -244,14 +249,7 @@ fn corrupt_sources(world: &mut World) -> Result<(), String> {
 
 /// Overwrites the metadata sector of the cold page.
 fn corrupt_page_metadata(world: &mut World, host: u32, ledger: &Ledger) -> Result<(), String> {
-    let disk = &mut world
-        .cluster
-        .nodes
-        .get_mut(&host)
-        .ok_or("no such node")?
-        .disk;
-    let superblock = Superblock::decode(&disk.peek(SUPERBLOCK_OFFSETS[0], SECTOR));
-    let geometry = superblock.map_err(|error| error.to_string())?.geometry;
+    let (disk, geometry) = disk_of(&mut world.cluster, host)?;
     for page in 0..geometry.page_count {
         if ledger.allows(COLD, &disk.peek(geometry.page_offset(page), BLOCK_SIZE)) {
             disk.poke(
@@ -262,4 +260,36 @@ fn corrupt_page_metadata(world: &mut World, host: u32, ledger: &Ledger) -> Resul
         }
     }
     Ok(())
+}
+
+/// Overwrites both headers of a replica slot while the daemon restarts.
+fn damage_disk(world: &mut World) -> Result<(), String> {
+    let hosts = running(world);
+    let Some(&host) = world.cluster.rng.pick(&hosts) else {
+        return Ok(());
+    };
+    restart_daemon(world, host, 10);
+    let (disk, geometry) = disk_of(&mut world.cluster, host)?;
+    let slot = geometry.slots_offset + u64::from(geometry.slot_count - 1) * SLOT_BYTES as u64;
+    for copy in ReplicaHeader::COPIES {
+        disk.poke(slot + copy, &Bytes::from(vec![0x5a; SECTOR]));
+    }
+    write_off_damage(world, &[host])
+}
+
+/// Only its open tells which replicas a disk can no longer vouch for.
+fn write_off_damage(world: &mut World, hosts: &[u32]) -> Result<(), String> {
+    let are_open = |world: &World| hosts.iter().all(|h| world.cluster.nodes[h].is_opened());
+    world.run_until(REOPEN_MS, are_open)?;
+    copies::write_off(world);
+    Ok(())
+}
+
+fn disk_of(cluster: &mut Cluster, host: u32) -> Result<(&mut SimDisk, Geometry), String> {
+    let disk = &mut cluster.nodes.get_mut(&host).ok_or("no such node")?.disk;
+    let superblock = Superblock::decode(&disk.peek(SUPERBLOCK_OFFSETS[0], SECTOR));
+    Ok((
+        disk,
+        superblock.map_err(|error| error.to_string())?.geometry,
+    ))
 }

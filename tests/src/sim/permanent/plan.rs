@@ -39,6 +39,8 @@ pub enum FaultKind {
     ReadErrors,
     /// Page metadata is corrupt on the sources of a rebuild
     CorruptMetadata,
+    /// A disk loses metadata of an unknown owner, so that all its replicas count as corrupt
+    DamagedDisk,
     /// A node reboots
     Reboot,
     /// Another metadata member leads
@@ -58,6 +60,7 @@ impl FaultKind {
             | Self::AbsentClients
             | Self::ReadErrors
             | Self::CorruptMetadata
+            | Self::DamagedDisk
             | Self::Reboot
             | Self::NewLeader => (0, 0),
         }

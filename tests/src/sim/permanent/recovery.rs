@@ -19,7 +19,7 @@ const CHECK_PERIOD_MS: u64 = 5_000;
 /// The replicas of a volume's worst group.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Redundancy {
-    /// In sync, on a disk that clients can reach.
+    /// In sync and intact, on a disk that clients can reach.
     pub usable: usize,
     pub configured: usize,
 }
@@ -38,10 +38,15 @@ impl World {
     }
 
     pub fn redundancy_of(&self, volume: &Volume) -> Redundancy {
+        let is_corrupt = |host: &u32| {
+            let node = self.cluster.nodes.get(host);
+            node.is_some_and(|node| node.is_corrupt(volume.id))
+        };
         let usable = volume.groups.iter().map(|group| {
             let in_sync = group.iter().filter(|r| r.state == ReplicaState::InSync);
-            in_sync
-                .filter(|r| self.is_reachable(node_of(r.disk)))
+            let hosts = in_sync.map(|r| node_of(r.disk));
+            hosts
+                .filter(|host| self.is_reachable(*host) && !is_corrupt(host))
                 .count()
         });
         Redundancy {

@@ -1,11 +1,14 @@
-//! A node is restored from an old image of its disk and state directory (R12).
+//! A node is restored from an old image, or its disk loses metadata (R12).
 #![expect(clippy::unwrap_used, reason = "tests")]
 
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, NbdClient, run_ok, wait_until};
 use serde_json::Value;
+use storage_daemon::format::{SECTOR, SLOT_BYTES, SUPERBLOCK_OFFSETS, Superblock};
 
 const BLOCKS: u64 = 2100;
 const LIMIT: Duration = Duration::from_secs(60);
@@ -76,6 +79,20 @@ impl<'a> Image<'a> {
     }
 }
 
+/// Wipes the last replica slot of node 1, which is unused, so that its disk opens as damaged.
+fn damage_disk(cluster: &Cluster) {
+    cluster.ok(&["dev", "kill", "daemon-1"]);
+    let path = cluster.dir().join("disks/daemon-1-disk-1.img");
+    let disk = File::options().read(true).write(true).open(path).unwrap();
+    let mut sector = [0; SECTOR];
+    disk.read_exact_at(&mut sector, SUPERBLOCK_OFFSETS[0])
+        .unwrap();
+    let geometry = Superblock::decode(&sector).unwrap().geometry;
+    let slot = geometry.slots_offset + u64::from(geometry.slot_count - 1) * SLOT_BYTES as u64;
+    disk.write_all_at(&[0; SLOT_BYTES], slot).unwrap();
+    cluster.ok(&["dev", "start", "daemon-1"]);
+}
+
 #[test]
 fn no_client_reads_from_a_restored_node() {
     let cluster = cluster(3);
@@ -123,14 +140,29 @@ fn a_detached_volume_is_repaired_without_a_client() {
     let image = Image::take(&cluster);
     write_and_detach(&cluster, 20_000);
     image.restore();
+    assert_is_repaired(&cluster, 20_000);
+}
+
+#[test]
+fn a_detached_volume_on_a_damaged_disk_is_repaired_without_a_client() {
+    let cluster = cluster(3);
+    write_and_detach(&cluster, 10_000);
+    damage_disk(&cluster);
+    assert_is_repaired(&cluster, 10_000);
+}
+
+fn assert_is_repaired(cluster: &Cluster, stamp: u64) {
     wait_until("the leader to have the volume scrubbed", LIMIT, || {
         (cluster.json(&["scrub", "status", "v"])["state"] == "done").then_some(())
     });
     cluster.wait_redundant("v", LIMIT);
+    let replicas = cluster.json(&["replica", "list", "v"]);
+    let mut replicas = replicas.as_array().unwrap().iter();
+    assert!(replicas.all(|replica| replica["damaged"] == false));
     assert_reads(
-        Export::start_with(&cluster, "v", "primary", &NEAR),
+        Export::start_with(cluster, "v", "primary", &NEAR),
         "v",
-        20_000,
+        stamp,
     );
 }
 
@@ -141,7 +173,24 @@ fn the_old_data_of_an_only_replica_is_served_only_after_a_forced_promotion() {
     let image = Image::take(&cluster);
     write_and_detach(&cluster, 20_000);
     image.restore();
-    wait_until("the rollback to be reported", LIMIT, || {
+    promote_once_reported(&cluster);
+    assert_reads(Export::start(&cluster, "v"), "v", 10_000);
+}
+
+#[test]
+fn an_only_replica_on_a_damaged_disk_is_reported_and_can_be_promoted() {
+    let cluster = cluster(1);
+    write_and_detach(&cluster, 10_000);
+    damage_disk(&cluster);
+    promote_once_reported(&cluster);
+    assert_reads(Export::start(&cluster, "v"), "v", 10_000);
+    wait_until("the cluster to be ok", LIMIT, || {
+        (cluster.json(&["cluster", "status"])["health"] == "ok").then_some(())
+    });
+}
+
+fn promote_once_reported(cluster: &Cluster) {
+    wait_until("the loss to be reported", LIMIT, || {
         let status: Value = cluster.json(&["cluster", "status"]);
         status
             .to_string()
@@ -160,5 +209,4 @@ fn the_old_data_of_an_only_replica_is_served_only_after_a_forced_promotion() {
         "--accept-data-loss",
         "--end-holder",
     ]);
-    assert_reads(Export::start(&cluster, "v"), "v", 10_000);
 }
