@@ -6,7 +6,7 @@
 //! - An evicted client loses its grant only if a power loss keeps the rebuild waiting for it.
 //! - A round selects at most [`ROUND_MAX`] primaries.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_proto::ids::{ClientId, Epoch, ReplicaState, VolumeId};
 
@@ -51,15 +51,6 @@ pub fn plan(
         mode == AttachMode::Lasting
             || (mode == AttachMode::Exclusive && state.maintains_every_volume())
     };
-    // The scrub that would exclude such a replica needs a primary, too.
-    let needs_exclusion = |volume: &Volume| {
-        let mut disks = volume.all_replicas().map(|(_, replica)| replica.disk);
-        disks.any(|disk| view.has_lost_data(disk, volume.id))
-            && volume.groups.iter().all(|group| {
-                let mut in_sync = group.iter().filter(|r| r.state == ReplicaState::InSync);
-                in_sync.any(|r| view.alive(r.disk) && !view.has_lost_data(r.disk, volume.id))
-            })
-    };
     let scrubbed = state.scrubbing().filter_map(|id| state.volume(id));
     let mut found = BTreeMap::new();
     for volume in state.rebuilds().chain(behind).chain(scrubbed) {
@@ -67,7 +58,7 @@ pub fn plan(
         let holder = holder.filter(|h| is_evictable(h.mode) && is_silent(h.client));
         if let Some(holder) = holder
             && (offline_rebuild::rebuildable(state, volume, view).is_some()
-                || needs_exclusion(volume))
+                || needs_exclusion(volume, view))
         {
             let one = Silent {
                 volume: volume.id,
@@ -81,6 +72,18 @@ pub fn plan(
         }
     }
     found.into_values().collect()
+}
+
+/// Whether a replica has lost data, and can be rebuilt once the primary of a scrub has excluded it.
+fn needs_exclusion(volume: &Volume, view: &dyn DiskView) -> bool {
+    let has_lost_data = |r: &Replica| view.has_lost_data(r.disk, volume.id);
+    let is_source =
+        |r: &Replica| r.state == ReplicaState::InSync && view.alive(r.disk) && !has_lost_data(r);
+    volume.all_replicas().any(|(_, r)| has_lost_data(r))
+        && volume
+            .groups
+            .iter()
+            .all(|group| group.iter().any(is_source))
 }
 
 /// The evicted clients to detach, because a rebuild waits for their return (R11, rule 6).
@@ -104,7 +107,13 @@ pub(crate) fn plan_detaches(
         let mut live = in_sync.filter(|r| view.alive(r.disk)).peekable();
         live.peek().is_some() && live.all(has_rebooted)
     };
-    let blocking = state.neglected().filter_map(|id| {
+    let is_harmed = |id: &VolumeId| state.volume(*id).is_some_and(|v| needs_exclusion(v, view));
+    let waiting: BTreeSet<VolumeId> = state
+        .scrubbing()
+        .filter(is_harmed)
+        .chain(state.neglected())
+        .collect();
+    let blocking = waiting.into_iter().filter_map(|id| {
         let (volume, client) = (state.volume(id)?, state.absent(id)?.client);
         let blocks = volume.groups.iter().any(may_be_suspect) && is_stalled(id);
         (blocks && is_silent(client)).then_some((id, client))
