@@ -5,7 +5,7 @@ use ashlar_tests::e2e::times;
 use ashlar_tests::sim::cluster::Trace;
 use ashlar_tests::sim::permanent::FaultKind::{self, *};
 use ashlar_tests::sim::permanent::ObjectKind::{self, Attached, Detached};
-use ashlar_tests::sim::permanent::{self, Options, Report};
+use ashlar_tests::sim::permanent::{self, Options, Plan, Report};
 use ashlar_tests::sim::seeds;
 
 ashlar_platform::override_clock_gettime!();
@@ -118,6 +118,30 @@ fn clusters_recover_from_permanent_faults_and_report_them() {
     }
     let without_spare = plans.iter().filter(|plan| plan.nodes == 3).count();
     assert!(without_spare * 2 > plans.len());
+}
+
+#[test]
+fn a_dead_client_does_not_keep_a_corrupt_replica_from_being_rebuilt() {
+    let options = Options {
+        faults: vec![DamagedDisk, PowerCut, AbsentClients],
+        objects: vec![Attached],
+        ..Options::default()
+    };
+    let is_wanted = |plan: &Plan| plan.has(DamagedDisk) && plan.has(AbsentClients);
+    let mut after_power_cut = 0;
+    for seed in 150..190 {
+        let report = permanent::run(seed, &options);
+        assert_eq!(report.violations, Vec::<String>::new(), "seed {seed}");
+        after_power_cut += u32::from(is_wanted(&report.plan) && report.plan.has(PowerCut));
+    }
+    assert!(after_power_cut > 0);
+}
+
+#[test]
+fn a_partitioned_daemon_does_not_exclude_a_replica_that_restarts() {
+    let report = permanent::run(17843, &Options::default());
+    assert!(report.plan.has(Partition) && report.plan.has(CorruptMetadata));
+    assert_eq!(report.violations, Vec::<String>::new());
 }
 
 #[test]

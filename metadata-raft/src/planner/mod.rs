@@ -46,6 +46,10 @@ pub trait DiskView {
     fn isolated_for(&self, _disk: DiskId) -> Option<Duration> {
         None
     }
+    /// Whether the disk is alive, but no other node reaches it (H4).
+    fn is_doubted(&self, _disk: DiskId) -> bool {
+        false
+    }
     /// Whether a volume's replica on the disk counts as in sync, but is corrupt or was rolled back.
     fn has_lost_data(&self, _disk: DiskId, _volume: VolumeId) -> bool {
         false

@@ -533,6 +533,10 @@ impl DiskView for View<'_> {
         }
     }
 
+    fn is_doubted(&self, disk: DiskId) -> bool {
+        self.evidence(disk) == Evidence::Doubted
+    }
+
     fn has_lost_data(&self, disk: DiskId, volume: VolumeId) -> bool {
         self.liveness.rollbacks.has(self.state, disk, volume)
     }

@@ -184,8 +184,11 @@ impl Turns {
         };
         let mut living = asked.disks.clone();
         living.retain(|(disk, _)| is_good(*disk) && view.alive(*disk));
-        if living.is_empty() || planted(PlantedBug::CareExcludesLiving) {
+        if planted(PlantedBug::CareExcludesLiving) {
             return false;
+        }
+        if living.is_empty() {
+            return strands_a_group(view, volume, asked);
         }
         if living.iter().any(|(_, silent)| *silent < PATIENCE) {
             return true;
@@ -214,4 +217,15 @@ impl Turns {
         }
         true
     }
+}
+
+/// Whether an exclusion would leave a group in sync only on disks that no other node reaches.
+fn strands_a_group(view: &dyn DiskView, volume: &Volume, asked: &Unreached) -> bool {
+    let is_excluded = |disk: &DiskId| asked.disks.iter().any(|(asked, _)| asked == disk);
+    volume.groups.iter().any(|group| {
+        let in_sync = group.iter().filter(|r| r.state == ReplicaState::InSync);
+        let (gone, left): (Vec<DiskId>, Vec<DiskId>) =
+            in_sync.map(|r| r.disk).partition(is_excluded);
+        !gone.is_empty() && !left.is_empty() && left.iter().all(|disk| view.is_doubted(*disk))
+    })
 }
