@@ -9,12 +9,16 @@ use crate::release::Release;
 /// Failed probes of the new pod that show that the update has stopped.
 const FAILED_PROBES: u64 = 6;
 
+/// Locks a disk as soon as its daemon exits: a block device by `O_EXCL`, and a file by `flock`.
+const LOCK: &str = "use Fcntl qw(:DEFAULT :flock);
+    select(undef, undef, undef, 0.05) until sysopen(DISK, $ARGV[0], O_RDONLY | O_EXCL);
+    flock(DISK, LOCK_EX);
+    sleep";
+
 pub fn run(release: &Release<'_>) {
     let (cluster, system) = (release.cluster, release.system);
-    // Each gets the disk's lock as soon as the old daemon exits.
-    let lock =
-        "flock --no-fork /var/lib/disks/one sleep infinity </dev/null >/dev/null 2>&1 & echo $!";
-    let lockers = STORAGE.map(|node| (node, cluster.on(node, lock)));
+    let lock = format!("perl -e '{LOCK}' /var/lib/disks/one </dev/null >/dev/null 2>&1 & echo $!");
+    let lockers = STORAGE.map(|node| (node, cluster.on(node, &lock)));
     let old = release.pods("storage");
     let new_pods = || {
         let mut pods = release.pods("storage");
