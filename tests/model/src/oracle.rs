@@ -45,7 +45,9 @@ fn see(state: &mut State, block: usize, truth: Version, content: Content) {
 }
 
 /// A read returned this. `floor` is what had been seen when it began.
-pub fn read(state: &mut State, block: usize, cell: Cell, floor: Version) {
+pub fn read(model: &Model, state: &mut State, block: usize, cell: Cell, floor: Version) {
+    // A former primary may read from a replica that was given up, as if just before that loss.
+    let is_lost = state.oracle.was_abandoned && newest_copy(model, state, block) < cell.truth;
     if cell.bad {
         state.oracle.violation = Some("a bad block was returned");
     } else if cell.truth < state.oracle.flushed[block].min(floor) {
@@ -54,7 +56,7 @@ pub fn read(state: &mut State, block: usize, cell: Cell, floor: Version) {
     } else if cell.truth < floor {
         state.oracle.violation =
             Some("a read is older than a write that was acknowledged or read before");
-    } else if cell.truth >= state.oracle.floor[block] {
+    } else if cell.truth >= state.oracle.floor[block] && !is_lost {
         see(state, block, cell.truth, cell.content);
     }
 }
@@ -110,6 +112,7 @@ pub fn power_lost(model: &Model, state: &mut State, replica: usize, before: &Sto
 pub fn abandoned(model: &Model, state: &mut State, replica: usize) {
     let store = state.replicas[replica].store;
     state.replicas[replica].was_in_sync = false;
+    state.oracle.was_abandoned = true;
     lower_floors(model, state, true, &store);
 }
 

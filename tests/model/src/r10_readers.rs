@@ -105,7 +105,7 @@ fn read(model: &Model, state: &State, replica: usize, steps: &mut Steps) {
             continue;
         }
         let mut next = *state;
-        oracle::read(&mut next, block, cell, state.oracle.floor[block]);
+        oracle::read(model, &mut next, block, cell, state.oracle.floor[block]);
         if next != *state {
             steps.add(model, next, || {
                 let name = model.block_name(block);

@@ -73,7 +73,7 @@ fn answer(
     if !may_return(model, state, client, &read) {
         return;
     }
-    oracle::read(&mut next, block, cell, read.floor);
+    oracle::read(model, &mut next, block, cell, read.floor);
     if next == *state {
         return;
     }
@@ -92,7 +92,7 @@ fn arrive(model: &Model, state: &State, client: usize, read: Read, steps: &mut S
     next.clients[client].read = None;
     let returned = may_return(model, state, client, &read);
     if returned {
-        oracle::read(&mut next, read.block as usize, read.cell, read.floor);
+        oracle::read(model, &mut next, read.block as usize, read.cell, read.floor);
     }
     steps.add(model, next, || {
         let what = if returned { "returns it" } else { "drops it" };

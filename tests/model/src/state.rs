@@ -432,6 +432,8 @@ pub struct Oracle {
     /// Per block: the newest write that a flush covered. It never goes back.
     pub flushed: [Version; PLACES],
     pub power_was_lost: bool,
+    /// An opener has given up a replica beside only suspects.
+    pub was_abandoned: bool,
     /// What the committed snapshot shows.
     pub snapshot: Version,
     /// The forwarder's write was seen, and then seen overwritten.
