@@ -410,6 +410,9 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("--- console\n{}", self.console());
+        }
         self.cut();
     }
 }
