@@ -63,6 +63,7 @@ const ELSEWHERE: &[(&str, &[PlantedBug])] = &[
             NoOfflineRebuild,
             NoEviction,
             OfflineReplicasCount,
+            CorruptReplicasUnreported,
             SilentNodesUnreported,
             BlockedPathsUnreported,
             HealthyDisksReported,
