@@ -12,6 +12,8 @@
 //!   somebody connects, or asks for the metrics.
 //! - Private keys and their text are in no error, log or `Debug`.
 
+#[cfg(feature = "authority")]
+pub mod authority;
 mod files;
 mod name;
 mod tls;
@@ -19,7 +21,7 @@ mod verify;
 
 pub use files::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, LoadError};
 pub use name::{ANY, DOMAIN, Identity, NameError};
-pub use tls::{Credentials, Tls, remaining};
+pub use tls::{Credentials, Tls, lifetime, remaining};
 pub use verify::{PeerError, Validity};
 
 #[cfg(test)]

@@ -38,6 +38,12 @@ pub fn remaining() -> Option<Duration> {
     Some(own.credentials().remaining())
 }
 
+/// The whole validity period of this process's certificate; `None` without TLS.
+pub fn lifetime() -> Option<Duration> {
+    let own = OWN.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+    Some(own.credentials().lifetime())
+}
+
 /// Whether a certificate that is valid for so long is to be pointed out in the log.
 pub(super) fn is_due(reminded: Option<Instant>, left: Duration, now: Instant) -> bool {
     let lately = reminded.is_some_and(|at| now.duration_since(at) < REMIND_AGAIN);
@@ -159,7 +165,9 @@ impl State {
     /// Says that the certificate expires soon, if it is time to.
     fn remind(&mut self, directory: &Path) {
         let now = Instant::now();
-        if is_due(self.reminded, self.credentials.remaining(), now) {
+        let left = self.credentials.remaining();
+        // A short-lived certificate always expires soon. It is overdue only in its second half.
+        if left < self.credentials.lifetime() / 2 && is_due(self.reminded, left, now) {
             self.reminded = Some(now);
             tracing::warn!(directory = %directory.display(), identity = %self.credentials.identity,
                 "the certificate expires soon: renew it (`ashlar certs renew`)");
@@ -186,6 +194,11 @@ impl Credentials {
             identity: files.identity,
             validity: files.validity,
         })
+    }
+
+    fn lifetime(&self) -> Duration {
+        let Validity { from, until } = self.validity;
+        until.duration_since(from).unwrap_or_default()
     }
 
     /// Time until its certificate expires.

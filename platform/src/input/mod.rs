@@ -6,5 +6,7 @@
 pub mod duration;
 pub mod file;
 pub mod labels;
+pub mod network;
+pub mod share;
 pub mod size;
 pub mod url;

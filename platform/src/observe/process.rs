@@ -36,6 +36,13 @@ const CERTIFICATE_SECONDS: Metric = Metric::gauge(
     "Time until the process's certificate expires; 0 if expired, absent without TLS",
 );
 
+const CERTIFICATE_LIFETIME: Metric = Metric::gauge(
+    "ashlar_certificate_lifetime_seconds",
+    Unit::Seconds,
+    &[],
+    "Whole validity period of the process's certificate; absent without TLS",
+);
+
 const INVARIANT_VIOLATIONS: Metric = Metric::counter(
     "ashlar_invariant_violations_total",
     Unit::Count,
@@ -49,6 +56,7 @@ pub const PROCESS: &[Metric] = &[
     RESIDENT_BYTES,
     THREADS,
     CERTIFICATE_SECONDS,
+    CERTIFICATE_LIFETIME,
     INVARIANT_VIOLATIONS,
 ];
 
@@ -64,6 +72,10 @@ pub(super) fn collect(scrape: &Scrape, component: &str, version: &str) {
     #[cfg(feature = "identity")]
     if let Some(remaining) = crate::identity::remaining() {
         scrape.set(&CERTIFICATE_SECONDS, &[], remaining.as_secs());
+    }
+    #[cfg(feature = "identity")]
+    if let Some(lifetime) = crate::identity::lifetime() {
+        scrape.set(&CERTIFICATE_LIFETIME, &[], lifetime.as_secs());
     }
 }
 
