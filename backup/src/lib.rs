@@ -26,6 +26,7 @@ pub mod mirror;
 pub mod nbd;
 pub mod repository;
 pub mod restore;
+pub mod restore_in_place;
 pub mod retention;
 pub mod verify;
 pub mod worker;

@@ -137,7 +137,7 @@ pub(crate) async fn fill(
 }
 
 /// Opens, writes and closes a volume in the restoring state.
-async fn write_volume(
+pub(crate) async fn write_volume(
     host: BlockHost,
     volume: &pb::Volume,
     write: impl AsyncFnOnce(&BlockIo) -> Result<()>,
@@ -200,7 +200,7 @@ fn is_restoring(volume: &pb::Volume) -> bool {
 }
 
 /// Releases the volume for use. Fails if it was opened since the close in `epoch`.
-async fn finish(
+pub(crate) async fn finish(
     volume: &pb::Volume,
     client: ClientId,
     epoch: u64,

@@ -76,9 +76,7 @@ pub fn objects<'a>(list: &'a Value, kind: &str) -> std::result::Result<&'a [Valu
 
 /// `NAMESPACE/NAME` of the claim that a volume with these labels was provisioned for.
 pub fn claim_of(labels: &HashMap<String, String>) -> Option<String> {
-    let namespace = labels.get("csi.storage.k8s.io/pvc/namespace")?;
-    let name = labels.get("csi.storage.k8s.io/pvc/name")?;
-    Some(format!("{namespace}/{name}"))
+    ashlar_proto::labels::claim(|key| labels.get(key))
 }
 
 #[cfg(test)]

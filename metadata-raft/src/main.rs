@@ -1,8 +1,10 @@
 //! A member of the metadata cluster.
 
 mod startup;
+mod succession;
 
 use std::net::SocketAddr;
+use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -14,12 +16,13 @@ use ashlar_platform::observe::Observer;
 use ashlar_platform::telemetry::{Started, Telemetry};
 use clap::{CommandFactory as _, Parser};
 use metadata_raft::raft::config::Tuning;
-use metadata_raft::server::{BackupOptions, Options, Running, TicketTimes};
+use metadata_raft::server::{BackupOptions, Options, Running, StartError, TicketTimes};
 use metadata_raft::{audit_log, metrics};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::{Layer as _, Registry};
 
 use crate::startup::Membership;
+use crate::succession::Succession;
 
 /// At the end, time for threads that still write a snapshot or wait for a name server. What is cut off is as after a
 /// crash.
@@ -60,6 +63,10 @@ struct Arguments {
     /// repeated.
     #[arg(long, value_name = "OLD=NEW", value_parser = startup::parse_new_id, requires = "peers")]
     new_id: Vec<(u64, u64)>,
+    /// If this member's data are lost or outdated, join under a new id (103, 203, ... for --id 3)
+    /// with the directory DATA-ID, and remove the old id. This needs a quorum of the other members.
+    #[arg(long, requires = "peers")]
+    replace_lost: bool,
     /// Replace a node's replicas after it has been offline for this long. Its clients are evicted
     /// after the same time, so that storage daemons can rebuild their volumes.
     #[arg(long, value_name = "DURATION", default_value_t = 600, value_parser = duration::seconds_at_least::<1>)]
@@ -152,7 +159,7 @@ enum BackupWorker {
 fn main() -> anyhow::Result<()> {
     manual::write_if_requested("ashlar-metadata-raft", Arguments::command);
     let arguments = Arguments::parse();
-    let _telemetry = start_log(&arguments)?;
+    let telemetry = start_log(&arguments)?;
     ashlar_platform::descriptors::raise_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -161,7 +168,22 @@ fn main() -> anyhow::Result<()> {
         .context("cannot start the runtime")?;
     let outcome = runtime.block_on(run(arguments));
     runtime.shutdown_timeout(THREADS_LIMIT);
-    outcome
+    drop(telemetry);
+    match outcome? {
+        End::Stopped => Ok(()),
+        // A new process image releases the old directory's locks and the listeners.
+        End::NewId => {
+            let mut command = std::process::Command::new(std::env::current_exe()?);
+            Err(command.args(std::env::args_os().skip(1)).exec()).context("cannot restart")
+        }
+    }
+}
+
+/// Why a member has ended without an error.
+enum End {
+    Stopped,
+    /// Its successor has a directory now.
+    NewId,
 }
 
 fn start_log(arguments: &Arguments) -> anyhow::Result<Started> {
@@ -176,9 +198,15 @@ fn start_log(arguments: &Arguments) -> anyhow::Result<Started> {
     Ok(started?)
 }
 
-async fn run(arguments: Arguments) -> anyhow::Result<()> {
+async fn run(arguments: Arguments) -> anyhow::Result<End> {
     let mut terminate = signal(SignalKind::terminate()).context("signals")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("signals")?;
+    let mut stop = std::pin::pin!(async {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    });
     // First of all, so that a member that takes long to start is seen to be alive.
     let observed = match arguments.metrics {
         None => None,
@@ -198,13 +226,45 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
     };
     let address = arguments.advertise.clone();
     let address = address.unwrap_or_else(|| arguments.listen.to_string());
-    let membership = membership.resolve(&arguments.new_id, &arguments.peers, &address);
-    tokio::select! {
-        checked = membership.check_later_members(&arguments.peers, tls.as_ref()) => checked?,
-        _ = terminate.recv() => return Ok(()),
-        _ = interrupt.recv() => return Ok(()),
+    let succession = || Succession::new(&membership, &address, &arguments.peers, tls.clone());
+    let succession = arguments.replace_lost.then(succession).transpose()?;
+    let succession = succession.filter(Succession::is_possible);
+    let mut new_ids = arguments.new_id;
+    if let Some(latest) = succession
+        .as_ref()
+        .map(Succession::latest_id)
+        .transpose()?
+        .flatten()
+    {
+        new_ids.insert(0, (membership.id, latest));
     }
-    let running = Running::start(Options {
+    let membership = membership.resolve(&new_ids, &arguments.peers, &address);
+    let id = membership.id;
+    let check = async {
+        // Admission would take an empty joining member for a new one.
+        if let Some(succession) = &succession
+            && !membership.join.is_empty()
+            && !membership.has_data()?
+            && succession.is_superseded(id).await
+        {
+            return Ok(false);
+        }
+        match membership
+            .check_later_members(&arguments.peers, tls.as_ref())
+            .await
+        {
+            Err(_) if succession.is_some() && !membership.has_data()? => Ok(false),
+            checked => checked.map(|()| true),
+        }
+    };
+    let may_start = tokio::select! {
+        checked = check => checked?,
+        () = &mut stop => return Ok(End::Stopped),
+    };
+    if !may_start {
+        return replace(succession, None, stop).await;
+    }
+    let started = Running::start(Options {
         id: membership.id,
         listen: arguments.listen,
         advertise: arguments.advertise,
@@ -233,8 +293,11 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
             keep: arguments.backup_keep as usize,
         }),
         tuning: Tuning::default(),
-    })
-    .await?;
+    });
+    let running = match started.await {
+        Err(why) if why.needs_new_id(id) => return replace(succession, Some(why), stop).await,
+        started => started?,
+    };
     running
         .member
         .set_backup_lease(Duration::from_secs(arguments.backup_lease.into()));
@@ -252,16 +315,38 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let local_worker = running
         .member
         .supervise_backup_worker(arguments.security.tls_dir.as_deref());
+    let superseded = async {
+        match &succession {
+            Some(succession) => succession.watch(id, || running.member.standing()).await,
+            None => std::future::pending().await,
+        }
+    };
     let ended = tokio::select! {
         () = local_worker, if arguments.backup_worker == BackupWorker::Local => None,
-        _ = terminate.recv() => None,
-        _ = interrupt.recv() => None,
-        why = running.ended() => Some(why),
+        () = &mut stop => None,
+        () = superseded => Some(None),
+        why = running.ended() => Some(Some(why)),
     };
     tracing::info!("stopping");
     running.stop().await;
     match ended {
-        None => Ok(()),
-        Some(why) => Err(why.into()),
+        None => Ok(End::Stopped),
+        Some(Some(why)) if !why.needs_new_id(id) => Err(why.into()),
+        Some(why) => replace(succession, why, stop).await,
+    }
+}
+
+/// Prepares the successor of a member whose data are lost, or returns the member's refusal.
+async fn replace(
+    succession: Option<Succession>,
+    refusal: Option<StartError>,
+    stop: impl Future<Output = ()>,
+) -> anyhow::Result<End> {
+    let Some(succession) = succession else {
+        return refusal.map_or(Ok(End::Stopped), |why| Err(why.into()));
+    };
+    tokio::select! {
+        begun = succession.begin() => begun.map(|()| End::NewId),
+        () = stop => Ok(End::Stopped),
     }
 }

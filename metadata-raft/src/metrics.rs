@@ -115,6 +115,13 @@ pub const VOLUMES_ATTACHED: Metric = Metric::gauge(
     &[],
     "Volumes attached to a client for writing",
 );
+/// The claims of volumes.
+pub const VOLUME_CLAIM: Metric = Metric::gauge(
+    "ashlar_metadata_volume_claim",
+    Unit::Count,
+    &["volume", "claim"],
+    "1 for each volume that was provisioned for a claim, which is given as NAMESPACE/NAME",
+);
 /// Attachments in doubt.
 pub const ATTACHMENTS_SILENT: Metric = Metric::gauge(
     "ashlar_metadata_attachments_silent",
@@ -271,6 +278,7 @@ pub const ALL: &[Metric] = &[
     WAITS,
     WAIT_AGE,
     VOLUMES_ATTACHED,
+    VOLUME_CLAIM,
     ATTACHMENTS_SILENT,
     REPLICAS,
     SNAPSHOTS,

@@ -33,6 +33,7 @@ pub fn parse_new_id(text: &str) -> anyhow::Result<(u64, u64)> {
 }
 
 /// A member's place in its cluster.
+#[derive(Clone)]
 pub struct Membership {
     pub id: u64,
     pub data: PathBuf,
@@ -92,7 +93,7 @@ impl Membership {
         Ok(())
     }
 
-    fn has_data(&self) -> anyhow::Result<bool> {
+    pub fn has_data(&self) -> anyhow::Result<bool> {
         match std::fs::read_dir(&self.data) {
             Ok(mut entries) => Ok(entries.next().is_some()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),

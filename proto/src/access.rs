@@ -243,6 +243,10 @@ pub const PROCEDURES: &[Procedure] = &[
     // Routine in every interval, so it stays out of the audit log.
     reads("ashlar.metadata.v1.Metadata/AdvanceMirror", MIRROR_WORKERS),
     reads("ashlar.metadata.v1.Metadata/ReportMirrors", MIRROR_WORKERS),
+    changes("ashlar.metadata.v1.Metadata/SetDeparture", ADMINS),
+    reads("ashlar.metadata.v1.Metadata/ListDepartures", ADMINS),
+    reads("ashlar.metadata.v1.Metadata/ReportPods", ADMINS),
+    reads("ashlar.metadata.v1.Metadata/PollFreezes", USERS),
     reads("ashlar.raft.v1.Raft/AppendEntries", MEMBERS),
     reads("ashlar.raft.v1.Raft/Vote", MEMBERS),
     reads("ashlar.raft.v1.Raft/TransferLeader", MEMBERS),

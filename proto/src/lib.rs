@@ -12,6 +12,7 @@ pub mod disk_secret;
 pub mod floor;
 pub mod identity_conflict;
 pub mod ids;
+pub mod labels;
 pub mod layers;
 pub mod limits;
 pub mod mirror;

@@ -50,6 +50,7 @@ pub(super) async fn take(
             String::new()
         },
         must_be_new: false,
+        freeze_wait_seconds: 6,
     };
     let operation = "take the snapshots for a backup";
     let mut tries_left = if is_scheduled { TRIES } else { 1 };

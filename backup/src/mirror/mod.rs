@@ -10,7 +10,7 @@ pub mod batch;
 mod control;
 mod jobs;
 mod link;
-mod receive;
+pub(crate) mod receive;
 mod send;
 mod server;
 

@@ -290,7 +290,7 @@ async fn write(target: &BlockIo, batch: Batch) -> Result<(u64, u64)> {
     written.map(|()| (end, received)).map_err(cannot_write)
 }
 
-async fn zero(target: &BlockIo, start: u64, end: u64) -> io::Result<()> {
+pub(crate) async fn zero(target: &BlockIo, start: u64, end: u64) -> io::Result<()> {
     for offset in (start..end).step_by(ZERO_BYTES_MAX as usize) {
         target
             .write_zeroes(offset, ZERO_BYTES_MAX.min(end - offset))

@@ -131,7 +131,6 @@ async fn delete(repository: &Repository, id: Uuid) -> Result<()> {
 fn info(manifest: &Manifest) -> pb::BackupInfo {
     let origin = &manifest.origin;
     let label = |name: &str| origin.labels.get(name);
-    let claim = label("csi.storage.k8s.io/pvc/namespace").zip(label("csi.storage.k8s.io/pvc/name"));
     pb::BackupInfo {
         backup_id: manifest.backup_id.into(),
         snapshot_id: origin.snapshot_id.into(),
@@ -140,9 +139,7 @@ fn info(manifest: &Manifest) -> pb::BackupInfo {
         size_bytes: manifest.size_bytes,
         snapshot_unix_ms: origin.snapshot_unix_ms,
         schedule: manifest.schedule.clone().unwrap_or_default(),
-        claim: claim
-            .map(|(namespace, name)| format!("{namespace}/{name}"))
-            .unwrap_or_default(),
+        claim: ashlar_proto::labels::claim(label).unwrap_or_default(),
         encrypted_volume: label("csi.ashlar.io/encryption").is_some(),
     }
 }

@@ -212,6 +212,7 @@ pub async fn run(command: &DiskCommand, context: &mut Context) -> Result<()> {
                 size_bytes: size.unwrap_or(0),
                 labels: Labels::collect(labels),
                 request_id: request_id(),
+                keep_free_percent: 0,
             };
             add(node, request, context).await
         }
@@ -251,6 +252,7 @@ pub async fn run(command: &DiskCommand, context: &mut Context) -> Result<()> {
                         size_bytes: size.unwrap_or(0),
                         labels: old.labels.clone(),
                         request_id: request_id(),
+                        keep_free_percent: 0,
                     };
                     let id = begin_to_serve(&old.node_id, request, context)
                         .await?

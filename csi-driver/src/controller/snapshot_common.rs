@@ -142,6 +142,7 @@ impl Metadata {
             items,
             group_name,
             must_be_new: false,
+            freeze_wait_seconds: 0,
         };
         let taken = self
             .ask(doing, request, async |mut c, q| c.create_snapshots(q).await)

@@ -282,6 +282,18 @@ impl Consensus {
                 "this member is recovering from the others: {damage}"
             ));
         }
+        // A rolling update or a drain must not stop the next member in the middle of a replacement.
+        let members = self.cluster().members;
+        let own = members.iter().find(|member| member.id == self.id);
+        let shares_address = |own: &pb::Member| {
+            (members.iter()).any(|other| other.id != own.id && other.address == own.address)
+        };
+        if !members.is_empty() && own.is_none_or(|own| !own.voter || shares_address(own)) {
+            return Err(
+                "this member is not a voter yet, or its predecessor has not been removed"
+                    .to_owned(),
+            );
+        }
         let role = self.role.borrow();
         match (&role.leader, role.in_touch) {
             _ if role.stopping => Err("stopping".to_owned()),

@@ -2,7 +2,7 @@
 "use strict";
 
 const REFRESH_MS = 5000;
-const VIEWS = ["overview", "volumes", "nodes", "rebuilds", "audit", "snapshots", "schedules", "backups", "mirrors"];
+const VIEWS = ["overview", "volumes", "nodes", "rebuilds", "audit", "snapshots", "schedules", "backups", "mirrors", "trash"];
 const PAGE_SIZE = 50;
 const $ = (id) => document.getElementById(id);
 
@@ -179,6 +179,7 @@ async function overview(now) {
 }
 
 const tags = (labels) => Object.entries(labels).map(([key, value]) => h("span", { class: "tag" }, `${key}=${value}`));
+const volumeLink = (volume) => h("a", { href: "#volume/" + volume.id }, volume.name);
 const option = (value, text) => h("option", { value, selected: false }, text);
 
 // A search form. `apply` stores the filter text before each refresh; `selects` are [title, element].
@@ -199,7 +200,7 @@ function volumeTools() {
   state.value = volumes.state;
   sort.value = volumes.sort;
   const apply = (filter) => Object.assign(volumes, { filter, state: state.value, sort: sort.value, page: 1 });
-  return searchForm(volumes.filter, "name, label, pool or node", apply, [["State", state], ["Sort by", sort]]);
+  return searchForm(volumes.filter, "name, claim, label, pool or node", apply, [["State", state], ["Sort by", sort]]);
 }
 
 function turn(by) {
@@ -219,7 +220,7 @@ async function volumeList() {
   const found = await ask("volumes", { filter, state, sort, page, page_size: PAGE_SIZE });
   volumes.total = found.total;
   const rows = found.volumes.map((v) => [
-    [v.name, h("div", {}, tags(v.labels))],
+    [volumeLink(v), h("div", {}, v.claim || ""), h("div", {}, tags(v.labels))],
     [pill(v.health), h("div", { class: "soft" }, v.health_reason || "")], v.pool, bytes(v.size_bytes), bytes(v.used_bytes), v.attached_to.join(", ") || "–",
     count(v.activity.read_iops + v.activity.write_iops), speed(v.activity.read_bytes_per_second + v.activity.write_bytes_per_second),
     millis(Math.max(v.activity.read_p99_ms, v.activity.write_p99_ms)),
@@ -309,7 +310,42 @@ async function mirrorList() {
     "None. Create one with: ashlar mirror enable")];
 }
 
-const current = () => VIEWS.includes(location.hash.slice(1)) ? location.hash.slice(1) : "overview";
+// The address is #volume/ and a name, an id or NAMESPACE/CLAIM.
+async function volumePage() {
+  const v = await ask("volume", { volume: location.hash.slice("#volume/".length) });
+  const { backups, problem } = await ask("backups").catch((error) => ({ problem: error.message }));
+  const pods = v.pods ? v.pods.join(", ") || "None" : "Not reported";
+  const waits = v.waits.map((w) => [w.operation, w.disk || "–", lasting(w.seconds), w.waits_for, w.way_out]);
+  const replicas = v.replicas.map((r) => [r.node, h("span", { class: "mono" }, r.path),
+    [pill(v.offline_disk_ids.includes(r.disk_id) ? "offline" : r.state), progress(r.rebuild)], whole(r.groups), bytes(r.used_bytes)]);
+  const taken = v.snapshots.map((s) => [s.name, pill(s.state), bytes(s.size_bytes), date(s.created_unix_ms)]);
+  const saved = (backups || []).filter((b) => b.volume === v.name).map((b) => [b.id, bytes(b.size_bytes), date(b.snapshot_unix_ms), b.schedule || "–"]);
+  return [
+    h("div", { class: "card" }, h("h2", {}, "Volume " + v.name, v.kind === "live" ? "" : ` (${v.kind})`),
+      h("p", {}, pill(v.health), " ", v.health_reason), h("p", {}, "Claim: " + (v.claim || "None")), h("p", {}, "Pods: " + pods),
+      h("p", {}, "Attached to: " + (v.attached_to.join(", ") || "None")),
+      h("p", {}, `${bytes(v.size_bytes)} in pool ${v.pool}; ${bytes(v.used_bytes)} used by all replicas`), h("div", {}, tags(v.labels))),
+    table("Waits for", [["Operation"], ["Disk", "name"], ["For", "number"], ["Cause", "name"], ["What ends it", "name"]], waits, "Nothing."),
+    table("Replicas", [["Node", "name"], ["Disk"], ["State"], ["Groups", "number"], ["Used", "number"]], replicas, "None."),
+    table("Snapshots, newest first", [["Snapshot", "name"], ["State"], ["Size", "number"], ["Taken"]], taken, "None."),
+    table("Backups in the default repository", [["Backup", "mono"], ["Size", "number"], ["Taken"], ["Made by", "name"]], saved,
+      problem || (backups ? "None among the newest 500." : "Waiting for a backup worker to list the repository.")),
+  ];
+}
+
+async function trashList() {
+  const found = await ask("trash");
+  const rows = found.volumes.map((v) => [[volumeLink(v), h("div", { class: "soft mono" }, v.id)], v.claim || "–", pill(v.health),
+    bytes(v.size_bytes), bytes(v.used_bytes), date(v.deleted_unix_ms), date(v.expires_unix_ms)]);
+  const title = found.total > rows.length ? `Trash, newest ${rows.length} of ${whole(found.total)}` : "Trash, newest first";
+  return [table(title, [["Volume", "name"], ["Claim", "name"], ["Health"], ["Size", "number"], ["Used", "number"], ["Deleted"], ["Expires"]], rows, "The trash is empty."),
+    h("p", { class: "soft" }, "Restore a volume with: ashlar trash restore")];
+}
+
+function current() {
+  if (location.hash.startsWith("#volume/")) return "volume";
+  return VIEWS.includes(location.hash.slice(1)) ? location.hash.slice(1) : "overview";
+}
 
 async function refresh() {
   clearTimeout(timer);
@@ -317,7 +353,7 @@ async function refresh() {
   const name = current();
   try {
     const now = await ask("overview");
-    const body = await { overview: () => overview(now), volumes: volumeList, nodes: nodeList, rebuilds: rebuildList, audit: auditList, snapshots: snapshotList, schedules: scheduleList, backups: backupList, mirrors: mirrorList }[name]();
+    const body = await { overview: () => overview(now), volumes: volumeList, nodes: nodeList, rebuilds: rebuildList, audit: auditList, snapshots: snapshotList, schedules: scheduleList, backups: backupList, mirrors: mirrorList, trash: trashList, volume: volumePage }[name]();
     if (mine !== round) return;
     health(now);
     show(name, body.filter(Boolean));
@@ -341,10 +377,10 @@ function show(name, body) {
     view.replaceChildren(...(tools ? [tools()] : []), h("div", { id: "body" }));
   }
   const left = [...view.querySelectorAll(".scroll")].map((part) => part.scrollLeft);
-  const focused = [...view.querySelectorAll("#body button")].indexOf(document.activeElement);
+  const focused = [...view.querySelectorAll("#body button, #body a")].indexOf(document.activeElement);
   $("body").replaceChildren(...body);
   view.querySelectorAll(".scroll").forEach((part, at) => { part.scrollLeft = left[at] || 0; });
-  if (focused >= 0) view.querySelectorAll("#body button")[focused]?.focus();
+  if (focused >= 0) view.querySelectorAll("#body button, #body a")[focused]?.focus();
 }
 
 function signIn(why) {
@@ -377,7 +413,7 @@ function takeToken() {
 
 document.addEventListener("keydown", (event) => {
   if (event.ctrlKey || event.altKey || event.metaKey || event.target.matches("input, select, textarea")) return;
-  const view = VIEWS[Number(event.key) - 1];
+  const view = VIEWS[event.key === "0" ? 9 : Number(event.key) - 1];
   if (view) location.hash = view;
   else if (event.key === "r") refresh();
   else if (event.key === "/" && $("filter")) { event.preventDefault(); $("filter").focus(); }

@@ -11,6 +11,7 @@
 //! - A new leader reports no `ok` before it has the evidence.
 
 pub(crate) mod advice;
+pub(crate) mod departure;
 mod evaluate;
 pub(crate) mod members;
 pub(crate) mod rules;

@@ -32,7 +32,10 @@ pub(crate) fn disk_name(view: &View<'_>, disk: DiskId) -> String {
 /// A volume's name. A hidden volume may share it with another, so it is marked.
 pub(crate) fn volume_name(state: &State, volume: &Volume) -> String {
     match (volume.hidden, state.trash_entry(volume.id)) {
-        (false, _) => volume.name.clone(),
+        (false, _) => match volume.claim() {
+            Some(claim) => format!("{} (claim {claim})", volume.name),
+            None => volume.name.clone(),
+        },
         (true, Some(_)) => format!("{} (in the trash)", volume.name),
         (true, None) => format!("{} (deleted)", volume.name),
     }

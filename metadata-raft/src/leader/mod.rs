@@ -7,12 +7,14 @@
 
 pub(crate) mod backup_runs;
 pub(crate) mod client_search;
+pub(crate) mod freezes;
 pub(crate) mod io_stats;
 pub mod liveness;
 pub(crate) mod maintenance;
 pub(crate) mod mirror_reports;
 pub(crate) mod onsets;
 pub(crate) mod pending_snapshots;
+pub(crate) mod pods;
 pub(crate) mod relocations;
 pub(crate) mod scrubs;
 pub(crate) mod sharers;
@@ -52,6 +54,8 @@ pub(crate) struct LeaderState {
     pub client_search: ClientSearch,
     pub io_stats: IoStatsBoard,
     pub onsets: Onsets,
+    pub freezes: freezes::FreezeBoard,
+    pub pods: pods::PodBoard,
     pub mirror_reports: MirrorReports,
     /// The last listing of the default repository, and when it arrived.
     pub backup_list: Mutex<Option<(Instant, BackupRunResult)>>,

@@ -9,6 +9,7 @@ use ashlar_proto::ids::{DiskId, NodeId};
 use super::State;
 use super::cluster::{Part, Service};
 use super::command::{Answer, Response};
+use super::departure::Departure;
 use super::refusal::Refusal;
 
 impl State {
@@ -24,7 +25,10 @@ impl State {
     /// What counts for a disk: what was said of it or of its node.
     pub fn disk_service(&self, id: DiskId) -> Service {
         let node = self.topology.disks().get(&id).map(|d| Part::Node(d.node));
-        let of_node = node.map_or(Service::InUse, |n| self.service(n));
+        let of_node = match self.disk_departure(id) {
+            Some(Departure::Deleted) => Service::Draining { to: None },
+            _ => node.map_or(Service::InUse, |n| self.service(n)),
+        };
         match (self.service(Part::Disk(id)), of_node) {
             (own @ Service::Draining { .. }, _) => own,
             (_, of_node @ Service::Draining { .. }) => of_node,
@@ -37,14 +41,20 @@ impl State {
     pub fn draining(&self) -> impl Iterator<Item = DiskId> {
         let parts = self.topology.services().iter();
         let parts = parts.filter(|(_, s)| matches!(s, Service::Draining { .. }));
-        parts.flat_map(|(part, _)| {
-            let (node, disk) = match part {
-                Part::Node(node) => (Some(*node), None),
-                Part::Disk(disk) => (None, Some(*disk)),
-            };
-            let of_node = node.into_iter().flat_map(|n| self.disks_of(n));
-            of_node.chain(disk)
-        })
+        let deleted = self.departures().iter();
+        let deleted = deleted.filter(|(_, departure)| **departure == Departure::Deleted);
+        let deleted = deleted.filter_map(|(name, _)| Some(Part::Node(self.node_by_name(name)?.id)));
+        parts
+            .map(|(part, _)| *part)
+            .chain(deleted)
+            .flat_map(|part| {
+                let (node, disk) = match part {
+                    Part::Node(node) => (Some(node), None),
+                    Part::Disk(disk) => (None, Some(disk)),
+                };
+                let of_node = node.into_iter().flat_map(|n| self.disks_of(n));
+                of_node.chain(disk)
+            })
     }
 
     /// Disks of a node.

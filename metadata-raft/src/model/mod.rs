@@ -12,6 +12,7 @@ mod apply;
 mod cluster;
 mod command;
 mod dedup;
+mod departure;
 mod drain;
 mod floors;
 mod image;
@@ -62,6 +63,8 @@ pub use self::command::{
     SPLIT_LEVEL, SaveScrub, ShareVolume,
 };
 pub use self::dedup::{RecentAnswers, Remembered};
+pub use self::departure::Departure;
+pub(crate) use self::departure::LEVEL as DEPARTURE_LEVEL;
 pub use self::floors::Floors;
 pub use self::image::{IMAGE_VERSION, ImageError};
 use self::indexes::VolumeIndexes;
@@ -123,6 +126,7 @@ pub struct State {
     absent: BTreeMap<VolumeId, Attachment>,
     /// Grants of clients that closed a published volume for a restart, while its epoch is unchanged.
     returning: BTreeMap<VolumeId, Attachment>,
+    departures: departure::Departures,
     floors: Floors,
     rebuilt: rebuilt::Rebuilt,
     splits: BTreeMap<VolumeId, FirstSplit>,
@@ -222,6 +226,15 @@ impl State {
     /// A volume by its name.
     pub fn volume_by_name(&self, name: &str) -> Option<&Arc<Volume>> {
         self.volumes.get(&self.indexes.by_name(name)?)
+    }
+
+    /// The volumes that were provisioned for a claim, given as `NAMESPACE/NAME`. It scans them all.
+    pub(crate) fn volumes_of_claim<'a>(
+        &'a self,
+        claim: &'a str,
+    ) -> impl Iterator<Item = &'a Arc<Volume>> {
+        let all = self.volumes.values().filter(|volume| !volume.hidden);
+        all.filter(move |volume| volume.claim().as_deref() == Some(claim))
     }
 
     /// All volumes, by id, hidden ones included.

@@ -219,6 +219,11 @@ impl Volume {
         share_bytes(self.size_bytes, self.groups.len())
     }
 
+    /// The claim that it was provisioned for, as `NAMESPACE/NAME`.
+    pub(crate) fn claim(&self) -> Option<String> {
+        ashlar_proto::labels::claim(|key| self.labels.get(key))
+    }
+
     /// Every replica with its group's index.
     pub fn all_replicas(&self) -> impl Iterator<Item = (usize, &Replica)> {
         self.groups

@@ -36,7 +36,7 @@ pub trait DiskView {
     fn holder_lives(&self, holder: &Attachment) -> bool;
     /// Heartbeats arrive, its daemon has the disk, and it does not report failure.
     fn alive(&self, disk: DiskId) -> bool;
-    /// For how long the disk has not been alive, as far as this leader has watched it.
+    /// For how long the disk has not been alive, as far as leaders have watched it.
     /// [`Duration::MAX`] if it reports a failure.
     fn offline_for(&self, _disk: DiskId) -> Duration {
         Duration::ZERO

@@ -462,6 +462,7 @@ mod tests {
                 .collect(),
             group_name: "run".to_owned(),
             must_be_new: false,
+            freeze_wait_seconds: 0,
         };
         assert_eq!(ended_before(&state, &schedule, &wanted(&[2]), 0), None);
         let snapshot = SnapshotId([5; 16]);

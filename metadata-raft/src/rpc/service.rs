@@ -11,10 +11,10 @@ use super::auth::audit::AuditRecord;
 use super::auth::origin::Origin;
 use super::auth::worker_roles::check_watch;
 use super::cluster::recovery::{self, StateStream};
-use super::cluster::{disks, drain, heartbeat, members, nodes, pools};
+use super::cluster::{departures, disks, drain, heartbeat, members, nodes, pools};
 use super::mirror::worker;
 use super::router::{ATTEMPT_TIMEOUT, confirmed_cluster, route};
-use super::snapshot::{self, reader};
+use super::snapshot::{self, freezes, reader};
 use super::volume::watch::{self, EventStream};
 use super::volume::{
     attach, clones, deletion, floors, force_promote, io_reports, migrate, modify, provision,
@@ -119,6 +119,10 @@ routed! {
     disks::remove_disk: pb::RemoveDiskRequest => pb::RemoveDiskResponse;
     drain::set_service: pb::SetServiceRequest => pb::SetServiceResponse;
     drain::get_repairs: pb::GetRepairsRequest => pb::Repairs;
+    departures::set_departure: pb::SetDepartureRequest => pb::NodeDeparture;
+    departures::list_departures: pb::ListDeparturesRequest => pb::ListDeparturesResponse;
+    departures::report_pods: pb::ReportPodsRequest => pb::ReportPodsResponse;
+    freezes::poll_freezes: pb::PollFreezesRequest => pb::PollFreezesResponse;
     heartbeat::heartbeat: pb::HeartbeatRequest => pb::HeartbeatResponse;
     members::add_member: pb::AddMemberRequest => pb::Cluster, |_| MEMBERSHIP_TIMEOUT;
     members::remove_member: pb::RemoveMemberRequest => pb::Cluster, |_| MEMBERSHIP_TIMEOUT;

@@ -43,8 +43,8 @@ use crate::raft::timers::{self, Contact};
 use crate::raft::types::Raft;
 use crate::raft::vitals::{STALL, Vitals};
 use crate::reconcilers::cluster::{
-    feature_level, io_history, joint_consensus, member_addresses, metadata_backup, node_gc,
-    ticket_keys,
+    departed, feature_level, io_history, joint_consensus, member_addresses, metadata_backup,
+    node_gc, ticket_keys,
 };
 use crate::reconcilers::schedule;
 use crate::reconcilers::volume::{
@@ -82,6 +82,18 @@ pub enum StartError {
          again"
     )]
     Ended(String),
+}
+
+impl StartError {
+    /// Whether member `id` was refused because its data are lost or outdated. It can join again
+    /// under another id.
+    pub fn needs_new_id(&self, id: u64) -> bool {
+        let causes = [
+            bootstrap::data_lost_message(id),
+            bootstrap::data_outdated_message(id),
+        ];
+        matches!(self, Self::Refused(why) if causes.contains(why))
+    }
 }
 
 pub(super) fn io_error(what: impl Into<String>) -> impl FnOnce(io::Error) -> StartError {
@@ -212,6 +224,7 @@ impl Running {
             )),
             Box::pin(idle::run(cx.clone())),
             Box::pin(node_gc::run(cx.clone(), options.forget_after)),
+            Box::pin(departed::run(cx.clone())),
             Box::pin(offline_rebuild::run(cx.clone())),
             Box::pin(evict::run(cx.clone(), options.replace_after)),
             Box::pin(scrub::run(cx.clone(), options.scrub_interval)),

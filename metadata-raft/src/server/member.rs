@@ -22,6 +22,12 @@ pub struct Member {
 }
 
 impl Member {
+    /// This member's view of its cluster, and whether it is a voter that can serve requests.
+    pub fn standing(&self) -> (ashlar_proto::rpc::metadata::Cluster, bool) {
+        let consensus = &self.context.consensus;
+        (consensus.cluster(), consensus.readiness().is_ok())
+    }
+
     /// Sets how long a backup worker keeps its runs without polling.
     pub fn set_backup_lease(&self, lease: std::time::Duration) {
         self.context.leader.backup_runs().set_lease(lease);

@@ -113,6 +113,9 @@ fn collect_cluster(scrape: &Scrape, state: &State, view: &View<'_>) {
     let mut counts = Counts::default();
     for volume in state.volumes() {
         counts.add(view, volume);
+        if let Some(claim) = volume.claim().filter(|_| !volume.hidden) {
+            scrape.set(&metrics::VOLUME_CLAIM, &[&volume.name, &claim], 1_u64);
+        }
     }
     let put = |metric: &Metric, label: &str, value: u64| scrape.set(metric, &[label], value);
     put(&metrics::VOLUMES, "ok", counts.ok);

@@ -25,3 +25,8 @@ pub use self::member::Member;
 pub use crate::reconcilers::cluster::metadata_backup::BackupOptions;
 
 pub use crate::leader::ticket_issuer::TicketTimes;
+
+/// Makes a member's GetCluster fail as unavailable unless it reaches a leader that has a quorum.
+pub fn require_leader<T>(request: &mut tonic::Request<T>) {
+    crate::rpc::auth::origin::Origin::of(request).forward(request.metadata_mut());
+}

@@ -96,6 +96,7 @@ pub(super) async fn watch_members(cx: Arc<Context>, mut timekeeper: Timekeeper) 
         let probes = others.map(|member| probe(&cx, &cluster, member).map(|r| (member.id, r)));
         let responses = join_all(probes).await;
         failures = count_failures(&cx, &responses, &failures);
+        share_outages(&cx, &responses);
         let round = evaluate(&cx, responses, &mut timekeeper);
         let silence = cx.consensus.member_silence().into_iter();
         let following = silence.filter(|(_, silence)| silence.is_some_and(|s| s < PERIOD));
@@ -139,6 +140,23 @@ async fn probe(cx: &Context, cluster: &metadata::Cluster, member: &metadata::Mem
             Ok((response?.into_inner(), arrived))
         }
         _ => Err(Status::deadline_exceeded("the probe timed out")),
+    }
+}
+
+/// Publishes the leader's outages, or keeps those that it has published (H8).
+fn share_outages(cx: &Context, responses: &[(MemberId, Response)]) {
+    let role = cx.consensus.role();
+    let leads = role.leading_term.is_some() && role.in_touch;
+    let own = leads.then(|| cx.with_view(|_, view| view.outages()));
+    let vitals = cx.consensus.vitals();
+    vitals.publish(|report| {
+        report.outages = own.clone().unwrap_or_default();
+        report.reports_outages = leads;
+    });
+    let reports = responses.iter().filter_map(|(_, r)| r.as_ref().ok());
+    let mut of_leader = reports.filter(|(report, _)| report.reports_outages);
+    if let Some(outages) = own.or_else(|| Some(of_leader.next()?.0.outages.clone())) {
+        cx.leader.liveness().outages.hear(Instant::now(), outages);
     }
 }
 

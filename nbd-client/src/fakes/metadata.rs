@@ -228,6 +228,10 @@ unserved! {
     get_cluster(GetClusterRequest) -> Cluster;
     add_member(AddMemberRequest) -> Cluster;
     set_service(SetServiceRequest) -> SetServiceResponse;
+    set_departure(SetDepartureRequest) -> NodeDeparture;
+    list_departures(ListDeparturesRequest) -> ListDeparturesResponse;
+    report_pods(ReportPodsRequest) -> ReportPodsResponse;
+    poll_freezes(PollFreezesRequest) -> PollFreezesResponse;
     get_repairs(GetRepairsRequest) -> Repairs;
     remove_member(RemoveMemberRequest) -> Cluster;
     remove_node(RemoveNodeRequest) -> RemoveNodeResponse;

@@ -305,6 +305,7 @@ impl Bench<'_> {
             }],
             group_name: String::new(),
             must_be_new: false,
+            freeze_wait_seconds: 0,
         };
         let began = Instant::now();
         let answer = loop {

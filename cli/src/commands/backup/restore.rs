@@ -1,6 +1,7 @@
 //! `ashlar backup restore`.
 
 use ashlar_backup::restore::{NewVolume, latest, restore};
+use ashlar_backup::restore_in_place::restore_in_place;
 use ashlar_platform::input::labels::Labels;
 use clap::Args;
 use serde::Serialize;
@@ -23,8 +24,14 @@ pub struct RestoreArgs {
     #[command(flatten)]
     repository: RepositoryArgs,
     /// Name of the new volume
-    #[arg(long)]
-    volume: String,
+    #[arg(long, required_unless_present = "into")]
+    volume: Option<String>,
+    /// Overwrite this detached volume (name, ID or NAMESPACE/CLAIM) instead of creating one
+    #[arg(long, value_name = "VOLUME", conflicts_with_all = ["volume", "pool", "replicas", "size", "labels"])]
+    into: Option<String>,
+    /// Skip the confirmation prompt of --into
+    #[arg(short, long, requires = "into")]
+    yes: bool,
     /// Pool of the new volume [default: the original pool, or the only pool]
     #[arg(long)]
     pool: Option<String>,
@@ -59,14 +66,33 @@ pub async fn run(args: &RestoreArgs, context: &mut Context) -> Result<()> {
         }
     };
     let new = NewVolume {
-        name: args.volume.clone(),
+        name: args.volume.clone().unwrap_or_default(),
         pool: args.pool.clone(),
         replicas: args.replicas,
         size_bytes: args.size,
         labels: Labels::collect(&args.labels),
     };
+    let existing = match &args.into {
+        None => None,
+        Some(name) => {
+            let volume = context.metadata.volume(name).await?;
+            let doing = format!(
+                "overwrites volume {:?} with a backup; its data are lost unless a snapshot \
+                 contains them",
+                volume.name
+            );
+            crate::commands::confirm_that(&doing, &volume.name, args.yes)?;
+            Some(volume)
+        }
+    };
     let (cluster, bar) = (context.metadata.for_backup(), Bar::new("restore"));
-    let volume = restore(&cluster, &repository, &manifest, &new, &bar, termination()?).await?;
+    let cancel = termination()?;
+    let volume = match &existing {
+        None => restore(&cluster, &repository, &manifest, &new, &bar, cancel).await?,
+        Some(volume) => {
+            restore_in_place(&cluster, &repository, &manifest, volume, &bar, cancel).await?
+        }
+    };
     drop(bar);
     let view = RestoredView {
         backup: manifest.backup_id.to_string(),

@@ -247,6 +247,7 @@ async fn create(args: &CreateArgs, context: &mut Context) -> Result<()> {
         group_name: group.cloned().unwrap_or_default(),
         // An old one of that name would be taken for what is there now.
         must_be_new: true,
+        freeze_wait_seconds: 6,
     };
     let doing = format!("create snapshot {:?}", args.name);
     let taken = context

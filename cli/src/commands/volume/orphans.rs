@@ -272,6 +272,7 @@ async fn reclaim(
             group_name: String::new(),
             // What an old one of that name lacks would be lost.
             must_be_new: true,
+            freeze_wait_seconds: 0,
         };
         let doing = format!("create snapshot {name:?}");
         context

@@ -61,6 +61,8 @@ struct VolumeReplicaView {
 pub struct VolumeView {
     id: String,
     name: String,
+    /// `NAMESPACE/NAME` of the claim that it was provisioned for.
+    claim: Option<String>,
     size_bytes: u64,
     pool: String,
     /// The migration in progress, if any.
@@ -137,6 +139,7 @@ impl VolumeView {
             clean: volume.clean,
             opened_once: volume.opened_once,
             created_unix_ms: volume.created_unix_ms,
+            claim: crate::kubectl::claim_of(&volume.labels),
             labels: volume.labels.clone().into_iter().collect(),
             holder: volume.holder.as_ref().map(AttachmentView::new),
             holder_away: volume.holder_absent,
@@ -234,6 +237,7 @@ pub async fn list(
         Column::Left("attached by"),
         Column::Left("clone of"),
         Column::Left("id"),
+        Column::Left("claim"),
     ];
     context.output.list(&views, &header, |v| {
         vec![
@@ -247,6 +251,7 @@ pub async fn list(
             cell(v.attachment_summary()),
             cell(clone::text(v.parent.as_ref(), None)),
             cell(&v.id),
+            cell(v.claim.as_deref().unwrap_or("-")),
         ]
     })
 }
@@ -313,6 +318,10 @@ pub async fn show(name: &str, context: &mut Context) -> Result<()> {
         ("Epoch", view.epoch.to_string()),
         ("Attached by", view.attachment_list()),
         ("Multi-attach", handover::text(&view.sharers)),
+        (
+            "Claim",
+            view.claim.clone().unwrap_or_else(|| "-".to_owned()),
+        ),
         ("Published to", publish::text(&view.publications)),
         ("Format", view.format_text()),
         ("Last close", last_close.to_owned()),

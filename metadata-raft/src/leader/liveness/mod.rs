@@ -14,6 +14,7 @@ pub(crate) mod client_trouble;
 pub mod data_paths;
 pub(crate) mod layers;
 pub(crate) mod node_identity;
+pub(crate) mod outages;
 pub(crate) mod replica_gc;
 pub(crate) mod rollbacks;
 #[cfg(test)]
@@ -34,12 +35,14 @@ use self::client_trouble::ClientTrouble;
 use self::data_paths::DataPaths;
 use self::layers::DiskLayers;
 use self::node_identity::Owners;
+use self::outages::{Outages, Subject};
 use self::replica_gc::Remains;
 use self::rollbacks::Rollbacks;
 use self::ticket_reports::TicketReports;
 use self::unknown_replicas::UnknownReplicas;
-use crate::model::{AttachMode, Attachment, Disk, State, Volume};
+use crate::model::{AttachMode, Attachment, Departure, Disk, State, Volume};
 use crate::planner::DiskView;
+use crate::planner::relocation::last_replica::REPLACE_AFTER;
 
 /// Without a heartbeat for this long a node is dead.
 pub const DEAD_AFTER: Duration = Duration::from_secs(2);
@@ -125,6 +128,7 @@ pub struct Liveness {
     pub(crate) owners: Owners,
     pub(crate) data_paths: DataPaths,
     pub(crate) client_trouble: ClientTrouble,
+    pub(crate) outages: Outages,
     pub(crate) unknown_replicas: UnknownReplicas,
     #[cfg(test)]
     pub(crate) scripted: scripted::Scripted,
@@ -136,10 +140,12 @@ impl Liveness {
         *self = Self {
             leading_since: Some(now),
             looked: Some(now),
+            outages: std::mem::take(&mut self.outages),
             #[cfg(test)]
             scripted: std::mem::take(&mut self.scripted),
             ..Self::default()
         };
+        self.outages.take_over(now);
     }
 
     /// To be called before anything else, and each [`LOOK_PERIOD`]: after a longer pause this process was stopped, swapped out, or its machine stood
@@ -181,6 +187,7 @@ impl Liveness {
         self.client_levels.forget();
         self.served.clear();
         self.data_paths = DataPaths::default();
+        self.outages.take_over(now);
     }
 
     /// For how long this member has led, and had its majority, without the time in which it stood still.
@@ -275,6 +282,26 @@ impl Liveness {
     pub fn client_silence(&self, now: Instant, client: ClientId) -> Option<Duration> {
         let heard = self.clients.get(&client).copied().or(self.leading_since)?;
         Some(now.saturating_duration_since(heard))
+    }
+
+    /// [`Self::client_silence`], with the time under earlier leaders.
+    pub(crate) fn client_outage(&self, now: Instant, client: ClientId) -> Option<Duration> {
+        let silence = self.client_silence(now, client)?;
+        Some(match self.clients.contains_key(&client) {
+            true => silence,
+            false => silence.saturating_add(self.outages.carried(Subject::Client(client))),
+        })
+    }
+
+    /// [`Self::absence`], with the time under earlier leaders.
+    pub(crate) fn node_outage(&self, now: Instant, node: NodeId) -> Option<Duration> {
+        let absence = self.absence(now, node)?;
+        Some(
+            match self.nodes.contains_key(&node) || self.attachers.contains_key(&node) {
+                true => absence,
+                false => absence.saturating_add(self.outages.carried(Subject::Node(node))),
+            },
+        )
     }
 
     fn client_alive(&self, now: Instant, client: ClientId) -> bool {
@@ -450,7 +477,8 @@ impl View<'_> {
     pub(crate) fn disk_offline_for(&self, disk: DiskId) -> Option<Duration> {
         let node = self.state.disk(disk)?.node;
         let age = self.liveness.disk_age(self.now, node, disk);
-        age.max(self.unreachable_for(disk))
+        let carried = self.carried_outage(disk).filter(|_| !self.alive(disk));
+        age.max(self.unreachable_for(disk)).max(carried)
     }
 
     /// Whether the disk's node still reports it as served.
@@ -494,14 +522,22 @@ impl View<'_> {
         disks.map(|disk| self.replica_bytes(disk, volume.id)).sum()
     }
 
-    /// Whether a disk failed, or has been offline for as long as `away`.
+    /// Whether an offline disk is not expected back: its node was deleted, or was reinstalled and
+    /// has had time to find it (docs/internals/operator.md, N4 and N5).
+    pub(crate) fn is_written_off(&self, disk: DiskId) -> bool {
+        let is_deleted = || self.state.disk_departure(disk) == Some(Departure::Deleted);
+        let is_missing = || self.is_gone(disk) && self.offline_for(disk) >= REPLACE_AFTER;
+        self.state.is_abandoned(disk) && !self.alive(disk) && (is_deleted() || is_missing())
+    }
+
+    /// Whether a disk failed, is written off, or has been offline for as long as `away`.
     pub fn is_lost(&self, disk: DiskId, away: Option<Duration>) -> bool {
         if self.state.disk(disk).is_none() {
             return true;
         }
         let age = self.disk_offline_for(disk);
         let is_away = away.zip(age).is_some_and(|(away, age)| age >= away);
-        self.liveness.disk(disk).failed || is_away
+        self.liveness.disk(disk).failed || is_away || self.is_written_off(disk)
     }
 
     /// The lowest feature level that a storage daemon with disks speaks; `None`: one of them did not say. Those do not count that nobody has heard
@@ -560,7 +596,8 @@ impl DiskView for View<'_> {
             _ if self.alive(disk) => Duration::ZERO,
             Some(_) if !self.liveness.disk(disk).failed => {
                 let age = self.disk_offline_for(disk);
-                age.unwrap_or_default().min(self.liveness.led_for(self.now))
+                let watched = age.unwrap_or_default().min(self.liveness.led_for(self.now));
+                watched.max(self.carried_outage(disk).unwrap_or_default())
             }
             _ => Duration::MAX,
         }

@@ -77,6 +77,7 @@ impl Operation {
             Self::InitializeCluster(_) => 0,
             Self::RegisterNode(_) => 1,
             Self::ReplaceNode { .. } => 175,
+            Self::SetDeparture { .. } => 176,
             Self::RegisterDisk(_) => 2,
             Self::RemoveDisk(_) => 3,
             Self::CreatePool(_) => 4,
@@ -181,6 +182,7 @@ impl Operation {
                 | Self::PauseSchedule { .. }
                 | Self::UpdateSchedule(_)
                 | Self::SetService { .. }
+                | Self::SetDeparture { .. }
                 | Self::BeginScrubs { .. }
                 | Self::EndScrub(_)
                 | Self::SaveScrub(_)
@@ -292,6 +294,11 @@ fn execute(state: &mut State, operation: &Operation) -> Response {
         Operation::DeleteSchedule(name) => state.delete_schedule(name),
         Operation::RecordRun { schedule, run } => state.record_run(*schedule, run),
         Operation::SetService { part, service } => state.set_service(*part, *service),
+        Operation::SetDeparture {
+            node,
+            departure,
+            approved,
+        } => state.set_departure(node, *departure, approved),
         Operation::PromoteReplica(promote) => state.promote_replica(promote),
         Operation::BeginScrubs {
             volumes,
@@ -424,6 +431,7 @@ impl State {
             }
             self.move_users(&other, node.id)?;
             for disk in self.topology.move_disks(other.id, node.id) {
+                self.departures.orphaned.insert(disk);
                 self.note(Change::Disk(disk));
             }
             self.topology.remove_node(other.id);
@@ -454,6 +462,7 @@ impl State {
         }
         self.topology.remove_node(id);
         self.topology.remove_attacher_labels(&node.name);
+        self.departures.nodes.remove(&node.name);
         Ok(Answer::Done)
     }
 
@@ -470,6 +479,7 @@ impl State {
         validate::text("path", &disk.path)?;
         validate::text("data_address", &disk.data_address)?;
         validate::labels("labels", &disk.labels)?;
+        self.departures.orphaned.remove(&disk.id);
         if self.topology.disks().get(&disk.id) == Some(disk) {
             return Ok(Answer::Disk(disk.clone()));
         }
@@ -491,8 +501,11 @@ impl State {
                  evacuate` first"
             )));
         }
+        // Nobody has rejected an abandoned disk, so it is welcome if it returns.
+        let is_rejected = !self.is_abandoned(id);
         self.topology.remove_disk(id);
-        if self.level().0 >= REMEMBERS_REMOVED {
+        self.departures.orphaned.remove(&id);
+        if self.level().0 >= REMEMBERS_REMOVED && is_rejected {
             self.topology.cordon_removed(id);
         }
         // What it still has to drop stays known: removed disks return, and only this tells what they had from volumes that metadata lost.

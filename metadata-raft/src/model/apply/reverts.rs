@@ -1,8 +1,8 @@
-//! Commands that revert a volume to a snapshot, or restore a backup to a new volume.
+//! Commands that revert a volume to a snapshot, or restore a backup to it.
 //!
 //! Invariants:
 //! - Until the end the contents are inconsistent, so the volume opens only for the revert or for
-//!   maintenance. A restore target is in this state from its creation.
+//!   maintenance. A new restore target is in this state from its creation.
 //! - Meanwhile the snapshot is kept and no other is taken. Deleting the volume ends the revert.
 //! - Restarting the revert or deleting the volume detaches the reverting client, which may be dead.
 //! - The volume has no publications, because the reverting client runs on no node.
@@ -16,7 +16,7 @@ use ashlar_proto::ids::{ClientId, Epoch, SnapshotId, VolumeId};
 use super::snapshots::busy;
 use super::volume::{detach_text, not_current};
 use crate::model::State;
-use crate::model::command::{Answer, Response};
+use crate::model::command::{Answer, RESTORE_IN_PLACE_LEVEL, Response};
 use crate::model::refusal::Refusal;
 use crate::model::snapshot::SnapshotState;
 use crate::model::volume::{Attachment, Volume};
@@ -42,7 +42,7 @@ impl State {
             return format!(
                 "volume {name} is being restored from a backup or an image and is incomplete; if \
                  that was interrupted, run the same `ashlar backup restore` again with `--volume \
-                 {name}`, or delete the volume (`ashlar volume delete {name}`)"
+                 {name}` or `--into`, or delete the volume (`ashlar volume delete {name}`)"
             );
         }
         format!(
@@ -75,13 +75,7 @@ impl State {
         users.find(|_| !is_begun && !volume.is_restoring())
     }
 
-    pub(in crate::model) fn begin_revert(
-        &mut self,
-        id: VolumeId,
-        snapshot: SnapshotId,
-    ) -> Response {
-        let volume = self.require_volume(id)?.clone();
-        self.check_not_standby(&volume)?;
+    fn check_may_revert_to(&self, volume: &Volume, snapshot: SnapshotId) -> Result<(), Refusal> {
         self.check_no_points(&[snapshot])?;
         let name = &volume.name;
         let found = self.snapshots.get(snapshot).filter(|s| s.is_shown());
@@ -90,14 +84,32 @@ impl State {
                 "snapshot {snapshot} does not exist; see `ashlar snapshot list`"
             ))
         })?;
-        if found.volume != id {
+        if found.volume != volume.id {
             return Err(Refusal::invalid(format!(
                 "snapshot_id: snapshot {} does not belong to volume {name}; clone it with `ashlar \
                  volume create NAME --from-snapshot {}`",
                 found.name, found.name
             )));
         }
-        if volume.is_snapshot_pending() || found.state != SnapshotState::Ready {
+        match found.state {
+            SnapshotState::Ready => Ok(()),
+            _ => Err(busy(name)),
+        }
+    }
+
+    pub(in crate::model) fn begin_revert(
+        &mut self,
+        id: VolumeId,
+        snapshot: SnapshotId,
+    ) -> Response {
+        let volume = self.require_volume(id)?.clone();
+        self.check_not_standby(&volume)?;
+        let name = &volume.name;
+        let is_restore = snapshot.is_nil() && self.level().0 >= RESTORE_IN_PLACE_LEVEL;
+        if !is_restore {
+            self.check_may_revert_to(&volume, snapshot)?;
+        }
+        if volume.is_snapshot_pending() {
             return Err(busy(name));
         }
         if let Some(user) = self.in_the_way(&volume) {
@@ -121,6 +133,10 @@ impl State {
         // Whatever was begun is overwritten by this one.
         let mut next = Volume::clone(&volume);
         next.reverting = Some(snapshot);
+        if is_restore {
+            // As for a new volume, the node finds out what the backup holds.
+            next.format = None;
+        }
         next.end_hold();
         Ok(Answer::Volume(self.install(next)?))
     }

@@ -11,6 +11,7 @@ mod replicas;
 mod snapshots;
 mod volume;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use ashlar_proto::floor::{self, Floor};
@@ -42,6 +43,9 @@ use super::volume::{AttachMode, Format, Parent, Volume};
 
 /// First feature level with [`Operation::ReplaceNode`].
 pub(crate) const REPLACE_NODE_LEVEL: u32 = 5;
+
+/// First feature level at which [`Operation::BeginRevert`] accepts `NIL`, for a backup.
+pub(super) const RESTORE_IN_PLACE_LEVEL: u32 = 5;
 
 /// Identifies a request: a retry with the same id gets the same answer.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -456,6 +460,15 @@ pub enum Operation {
         /// Drained and flushed on every in-sync replica.
         clean: bool,
     },
+    /// Records how far the removal of a node has come (docs/internals/operator.md).
+    SetDeparture {
+        /// The node's name.
+        node: String,
+        /// `None`: it stays.
+        departure: Option<super::Departure>,
+        /// For an approval: the nodes that were approved when the leader checked.
+        approved: BTreeSet<String>,
+    },
 }
 
 impl Operation {
@@ -473,6 +486,7 @@ impl Operation {
     /// a level that is too low, members of the release before stop at it while the cluster is upgraded.
     pub fn level(&self) -> u32 {
         match self {
+            Self::BeginRevert { snapshot, .. } if snapshot.is_nil() => RESTORE_IN_PLACE_LEVEL,
             Self::InitializeCluster(_)
             | Self::RegisterNode(_)
             | Self::RegisterDisk(_)
@@ -560,6 +574,7 @@ impl Operation {
             Self::ChangeMirror(..) | Self::ReservePoint(..) => mirror::LEVEL,
             Self::ReplaceNode { .. } => REPLACE_NODE_LEVEL,
             Self::CloseToReturn { .. } => super::HANDOVER_LEVEL,
+            Self::SetDeparture { .. } => super::DEPARTURE_LEVEL,
         }
     }
 }

@@ -99,6 +99,8 @@ pub(super) enum Record {
     Mirror(Arc<Mirror>),
     RetiredEpoch(Epoch),
     Returning(VolumeId, Attachment),
+    Departure(String, super::Departure),
+    Orphaned(DiskId),
 }
 
 fn config() -> bincode::config::Configuration<
@@ -147,6 +149,7 @@ impl State {
             sharing: self.sharing.clone(),
             absent: self.absent.clone(),
             returning: self.returning.clone(),
+            departures: self.departures.clone(),
             floors: self.floors.clone(),
             rebuilt: self.rebuilt.clone(),
             splits: self.splits.clone(),
@@ -270,6 +273,7 @@ impl State {
         for (volume, grant) in &self.returning {
             put(Record::Returning(*volume, grant.clone()))?;
         }
+        self.departures.records().try_for_each(&mut put)?;
         let bytes = bincode::serde::encode_to_vec(Record::End(count), config())?;
         out.write_all(&(bytes.len() as u32).to_le_bytes())?;
         out.write_all(&bytes)?;
@@ -372,6 +376,10 @@ impl State {
             Record::Mirror(mirror) => self.mirrors.insert(Arc::unwrap_or_clone(mirror)),
             Record::RetiredEpoch(epoch) => self.mirrors.retired = epoch,
             Record::Returning(volume, grant) => drop(self.returning.insert(volume, grant)),
+            Record::Departure(node, departure) => {
+                self.departures.nodes.insert(node, departure);
+            }
+            Record::Orphaned(disk) => drop(self.departures.orphaned.insert(disk)),
             Record::End(_) => {}
         }
         Ok(())

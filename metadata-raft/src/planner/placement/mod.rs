@@ -6,6 +6,8 @@
 //!   or at their provisioning limit.
 //! - An offline disk gets a replica only if no online one can, and only beyond the replicas that
 //!   writes need. The volume is then degraded like those that existed before the outage.
+//! - A departing node gets a replica only if no other can. Once its drain is approved, it counts
+//!   as offline.
 //! - The least filled disk wins ([`Candidate::fill`]). Each choice counts at once, which spreads a
 //!   volume's groups.
 //! - A volume uses no more disks than its client can connect to.
@@ -24,7 +26,8 @@ use ashlar_proto::ids::{DiskId, NodeId};
 
 use super::{DiskView, rebuild};
 use crate::model::{
-    Disk, Domain, Group, PoolSpec, Refusal, Service, State, Volume, share_bytes, validate,
+    Departure, Disk, Domain, Group, PoolSpec, Refusal, Service, State, Volume, share_bytes,
+    validate,
 };
 
 /// Bytes for which a volume gets one group.
@@ -71,6 +74,7 @@ pub(super) struct Candidate<'a> {
     /// Volumes of which it can still get replicas, at the least.
     places: u32,
     is_online: bool,
+    is_departing: bool,
 }
 
 /// What is placed on a disk, or about to be.
@@ -97,13 +101,24 @@ impl<'a> Candidate<'a> {
             provisioned: state.disk_use(disk.id).provisioned_bytes,
             limit: spec.provision_limit(disk.capacity_bytes),
             places: places(state, view, disk.id),
-            is_online: view.alive(disk.id),
+            is_online: is_present(state, view, disk.id),
+            is_departing: state.disk_departure(disk.id).is_some(),
         })
     }
 
     /// Whether it has as many replicas as it can hold.
     pub(super) fn is_taken(&self) -> bool {
         self.places == 0
+    }
+
+    /// Whether it is a target for a move that is not needed.
+    pub(super) fn is_welcome(&self) -> bool {
+        !self.is_taken() && !self.is_departing
+    }
+
+    /// Orders disks before their fill does: lower is better.
+    fn reluctance(&self) -> (bool, bool) {
+        (self.is_taken(), self.is_departing)
     }
 
     /// How full the disk would be with `more` bytes provisioned, in millionths: the mean of used and provisioned bytes relative to
@@ -176,6 +191,10 @@ fn places(state: &State, view: &dyn DiskView, disk: DiskId) -> u32 {
     most.saturating_sub(u32::try_from(volumes).unwrap_or(u32::MAX))
 }
 
+fn is_present(state: &State, view: &dyn DiskView, disk: DiskId) -> bool {
+    view.alive(disk) && state.disk_departure(disk) != Some(Departure::Approved)
+}
+
 /// The living disks of a pool that are in service.
 pub(super) fn candidates<'a>(
     state: &'a State,
@@ -184,7 +203,7 @@ pub(super) fn candidates<'a>(
 ) -> Vec<Candidate<'a>> {
     let disks = state.disks();
     disks
-        .filter(|d| view.alive(d.id) && state.disk_service(d.id) == Service::InUse)
+        .filter(|d| is_present(state, view, d.id) && state.disk_service(d.id) == Service::InUse)
         .filter_map(|disk| Candidate::new(state, view, spec, disk))
         .collect()
 }
@@ -371,7 +390,7 @@ fn choose(
         .filter(|(_, c)| !taken.contains(&*c.domain) && c.has_room(share))
         .min_by_key(|(_, c)| {
             let far = Some(c.disk.node) != preferred;
-            (!c.is_online, c.is_taken(), far, c.fill(share), c.disk.id)
+            (!c.is_online, c.reluctance(), far, c.fill(share), c.disk.id)
         })
         .map(|(index, _)| index)
 }

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_proto::ids::{DiskId, PoolId};
 
 use super::{Candidate, Placed, candidates};
-use crate::model::{Domain, Group, Pool, Refusal, Replica, State, Volume};
+use crate::model::{Departure, Domain, Group, Pool, Refusal, Replica, State, Volume};
 use crate::planner::DiskView;
 use crate::planner::rebuild::{self, Load};
 
@@ -81,8 +81,8 @@ struct Offer<'a> {
     domains: BTreeSet<Domain>,
 }
 
-/// A disk's place in the order: whether it has as many replicas as it can hold, [`Candidate::fill`] as it is, and where it is in the list.
-type Turn = (bool, u64, usize);
+/// A disk's place in the order: [`Candidate::reluctance`], [`Candidate::fill`] as it is, and where it is in the list.
+type Turn = ((bool, bool), u64, usize);
 
 /// By so much [`Candidate::fill`] may grow more than [`Offer::least_growth`] says where the limit is the highest, as its parts are rounded down.
 const ROUNDED: u64 = 1;
@@ -126,7 +126,7 @@ impl<'a> Offer<'a> {
 }
 
 fn turn(disks: &[Candidate<'_>], at: usize) -> Turn {
-    (disks[at].is_taken(), disks[at].fill(0), at)
+    (disks[at].reluctance(), disks[at].fill(0), at)
 }
 
 /// Where a replica that moves may go.
@@ -221,9 +221,9 @@ impl<'a> Placer<'a> {
         let wanted_at = wanted.and_then(|disk| offer.position(disk));
         let first = wanted_at.map(|at| turn(&offer.disks, at));
         let turns = first.into_iter().chain(offer.order.iter().copied());
-        let (mut best, mut any) = (None::<(bool, bool, u64, DiskId)>, false);
-        for (is_taken, fill, at) in turns {
-            let least = (is_taken, true, fill.saturating_add(growth));
+        let (mut best, mut any) = (None::<((bool, bool), bool, u64, DiskId)>, false);
+        for (reluctance, fill, at) in turns {
+            let least = (reluctance, true, fill.saturating_add(growth));
             if best.is_some_and(|(taken, other, most, _)| (taken, other, most) <= least) {
                 // Those that follow are no better.
                 break;
@@ -236,7 +236,7 @@ impl<'a> Placer<'a> {
             let disk = candidate.disk.id;
             if !self.is_crowded(disk) {
                 let other = Some(disk) != wanted;
-                let rank = (candidate.is_taken(), other, candidate.fill(share), disk);
+                let rank = (candidate.reluctance(), other, candidate.fill(share), disk);
                 best = Some(best.map_or(rank, |best| best.min(rank)));
             }
         }
@@ -334,6 +334,8 @@ impl<'a> Placer<'a> {
         let offer = self.pools.entry(pool.id);
         offer.or_insert_with(|| {
             let mut disks = candidates(state, view, &pool.spec);
+            // Or two draining nodes would exchange their replicas.
+            disks.retain(|c| state.disk_departure(c.disk.id) != Some(Departure::Draining));
             for candidate in &mut disks {
                 let disk = candidate.disk.id;
                 candidate.place(Placed {

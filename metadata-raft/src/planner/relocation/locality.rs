@@ -94,7 +94,7 @@ fn nearer<'a>(
         // Without room for all of it it would have to leave again, for ever.
         let bytes = placer.whole_bytes(volume, from);
         let near = fits.iter().filter(|c| c.disk.node == node);
-        let near = near.filter(|c| c.holds(bytes) && !c.is_taken());
+        let near = near.filter(|c| c.holds(bytes) && c.is_welcome());
         let near = near.filter(|c| {
             c.has_room(share * volume.groups_on(from)) && !spread::would_undo(volume, from, c.disk)
         });

@@ -7,7 +7,7 @@
 //!
 //! Invariants:
 //! - The order is: lost disks and `last_replica`, targets without space or without a disk, draining
-//!   disks, `anti_affinity`, `migrate`, `spread`. `locality` and `rebalance` wait while any of these
+//!   disks, `departure`, `anti_affinity`, `migrate`, `spread`. `locality` and `rebalance` wait while any of these
 //!   waits. `full_disk` comes last, and never waits.
 //! - Groups with the fewest live in-sync replicas come first, and clones after all other volumes.
 //!   Ids break ties.
@@ -20,6 +20,7 @@
 //!   lower cap, so that they delay a repair only briefly.
 
 pub mod anti_affinity;
+pub(crate) mod departure;
 mod full_disk;
 pub(crate) mod last_replica;
 pub mod locality;
@@ -204,6 +205,7 @@ pub fn plan(
         leaving(state, view, draining.iter().copied(), &unfit, |_, _| true),
         Reason::Drained,
     );
+    round.empty(departure::find(state, view, &unfit), Reason::Drained);
     if let Some(balancing) = balancing.as_deref_mut() {
         let separating = &mut balancing.separating;
         let found = separating.look(state, view, &unfit, anti_affinity::LOOKED_AT);

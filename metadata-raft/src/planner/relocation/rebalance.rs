@@ -141,7 +141,7 @@ fn best(
             continue;
         };
         let targets = targets.iter().filter(|c| !busy.contains(&c.disk.id));
-        let targets = targets.filter(|c| c.holds(whole) && !c.is_taken());
+        let targets = targets.filter(|c| c.holds(whole) && c.is_welcome());
         let targets =
             targets.filter(|c| c.has_room(share) && !spread::would_undo(volume, from, c.disk));
         let target = targets.min_by_key(|c| (c.fill(share), c.disk.id));

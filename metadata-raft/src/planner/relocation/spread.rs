@@ -187,7 +187,7 @@ fn relieve(
         let target = targets
             .iter()
             .filter(|c| c.holds(bytes) && !placer.is_crowded(c.disk.id) && helps(c))
-            .filter(|c| (may_add_disk && !c.is_taken()) || volume.groups_on(c.disk.id) > 0)
+            .filter(|c| (may_add_disk && c.is_welcome()) || volume.groups_on(c.disk.id) > 0)
             .min_by_key(|c| (load_after(c), c.fill(share), c.disk.id));
         if let Some(target) = target {
             placer.count(target.disk.id, share, bytes);

@@ -1,5 +1,6 @@
 //! Reconcilers of members, nodes and cluster-wide state.
 
+pub(crate) mod departed;
 pub(crate) mod feature_level;
 pub(crate) mod io_history;
 pub(crate) mod joint_consensus;

@@ -5,7 +5,7 @@
 //!   selects other volumes.
 //! - Retention deletes only snapshots with the schedule's label, after the new ones exist.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::metadata as pb;
@@ -17,6 +17,7 @@ use crate::context::Context;
 use crate::model::{RequestKey, Schedule, Target, validate};
 use crate::rpc::schedules::ended_before;
 use crate::rpc::snapshot::{create_snapshots, delete_snapshots};
+use crate::workflows::freeze;
 
 /// Snapshot attempts per run. Busy clients may fail to quiesce writes in time.
 const TRIES: u32 = 3;
@@ -57,6 +58,7 @@ async fn snapshots(
         items: items.collect(),
         group_name: if several { base } else { String::new() },
         must_be_new: false,
+        freeze_wait_seconds: freeze::WAIT_MAX.as_secs() as u32,
     };
     let before = ended_before(&cx.consensus.state(), schedule, &request, due_unix_ms);
     if before.is_none() && !volumes.is_empty() {
@@ -66,9 +68,23 @@ async fn snapshots(
     before.unwrap_or(Ok(()))
 }
 
+/// Pause while a file system is being synced.
+const SYNC_PAUSE: Duration = Duration::from_millis(100);
+
 async fn take(cx: &Context, request: pb::CreateSnapshotsRequest) -> Result<(), String> {
-    for _ in 1..TRIES {
+    let synced_by = Instant::now() + freeze::WAIT_MAX;
+    let attempt = async || loop {
         match create_snapshots(cx, request.clone()).await {
+            Err(Fault::Status(status))
+                if status.code() == Code::Unavailable && Instant::now() < synced_by + TRY_PAUSE =>
+            {
+                tokio::time::sleep(SYNC_PAUSE).await;
+            }
+            other => return other,
+        }
+    };
+    for _ in 1..TRIES {
+        match attempt().await {
             Err(Fault::Status(status)) if status.code() == Code::Aborted => {
                 tracing::info!(%status, "retrying a scheduled snapshot");
                 tokio::time::sleep(TRY_PAUSE).await;
@@ -76,8 +92,7 @@ async fn take(cx: &Context, request: pb::CreateSnapshotsRequest) -> Result<(), S
             other => return other.map(drop).map_err(describe),
         }
     }
-    let last = create_snapshots(cx, request).await;
-    last.map(drop).map_err(describe)
+    attempt().await.map(drop).map_err(describe)
 }
 
 /// Deletes the schedule's expired snapshots.

@@ -1,20 +1,22 @@
 //! Eviction of unreachable primaries, so that daemons can rebuild their volumes (`planner::evict`).
 //!
 //! Invariants:
-//! - A new leader waits the full time again.
+//! - A new leader continues the count, but first gives every client time to report.
 //! - A client that is connected to any storage daemon is not evicted. It can still serve I/O, and
 //!   an eviction would block it until it reaches the metadata cluster.
 //! - A mistaken eviction only pauses the I/O of a client that can reattach (R11). Any other stops.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ashlar_platform::planted::{PlantedBug, planted};
+use ashlar_proto::ids::ClientId;
 
 use crate::consensus::role::leads;
 use crate::context::Context;
 use crate::leader::client_search::SEARCH_TIME;
-use crate::model::{Command, Operation, RequestKey};
+use crate::model::{Command, Departure, Operation, RequestKey, State};
 use crate::planner::evict;
 
 /// Pause between rounds.
@@ -32,7 +34,7 @@ pub(crate) async fn run(cx: Arc<Context>, replace_after: Duration) {
             let (liveness, now) = (cx.leader.liveness(), Instant::now());
             let since = liveness.listening_since().unwrap_or(now);
             // After a stall of this process, the daemons need time to report again.
-            liveness.led_for(now) >= after && now.duration_since(since) >= SEARCH_TIME
+            liveness.led_for(now) >= EVICT_AFTER_MIN && now.duration_since(since) >= SEARCH_TIME
         };
         round(&cx, listens.then_some(after)).await;
         tokio::select! {
@@ -46,8 +48,15 @@ pub(crate) async fn run(cx: Arc<Context>, replace_after: Duration) {
 async fn round(cx: &Context, after: Option<Duration>) {
     let after = after.filter(|_| !planted(PlantedBug::NoEviction));
     let (silent, blocking) = cx.with_view(|state, view| {
-        let silence = |client| view.liveness.client_silence(view.now, client);
-        let is_silent = |client| after.is_some_and(|after| silence(client) >= Some(after));
+        let silence = |client| view.liveness.client_outage(view.now, client);
+        let deleted = clients_of_deleted_nodes(state);
+        let is_silent = |client| {
+            let limit = after.map(|after| match deleted.contains(&client) {
+                true => EVICT_AFTER_MIN,
+                false => after,
+            });
+            limit.is_some() && silence(client) >= limit
+        };
         let is_stalled = |volume| cx.leader.maintenance.is_stalled(volume);
         let blocking = evict::plan_detaches(state, view, is_silent, is_stalled);
         (evict::plan(state, view, is_silent), blocking)
@@ -73,4 +82,17 @@ async fn round(cx: &Context, after: Option<Duration>) {
         // If the volume or the leader has changed, the next round plans again.
         let _ = cx.consensus.propose(command).await;
     }
+}
+
+fn clients_of_deleted_nodes(state: &State) -> BTreeSet<ClientId> {
+    if !state
+        .departures()
+        .values()
+        .any(|d| *d == Departure::Deleted)
+    {
+        return BTreeSet::new();
+    }
+    let writers = state.volumes().filter_map(|volume| state.writer(volume));
+    let deleted = writers.filter(|w| state.departure(w.node) == Some(Departure::Deleted));
+    deleted.map(|writer| writer.client).collect()
 }

@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - Its state only paces moves and suppresses repeated warnings.
-//! - A new leader waits the full time again before it considers a disk lost.
+//! - A new leader gives every node time to report before it considers a disk lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -48,7 +48,7 @@ pub async fn run(cx: Arc<Context>, replace_after: Duration, local_after: Duratio
     };
     while reconciler.next_round().await {
         let led_for = cx.leader.liveness().led_for(Instant::now());
-        let away = (led_for >= replace_after).then_some(replace_after);
+        let away = (led_for >= replace_after.min(HEARD_ALL_AFTER)).then_some(replace_after);
         let busy = round.run(&cx, away, led_for >= HEARD_ALL_AFTER).await;
         let pause = if busy {
             period.min(PERIOD_BUSY)

@@ -7,7 +7,7 @@ use ashlar_proto::disk_secret;
 use ashlar_proto::ids::{DiskId, NodeId, SnapshotId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
 
-use crate::model::{State, validate};
+use crate::model::{Departure, State, validate};
 use crate::rpc::convert::attacher;
 
 /// Objects that are listed by name. Further ones are only counted.
@@ -69,6 +69,7 @@ pub(crate) enum Object<'a> {
     Node(&'a [u8]),
     /// A node that registers itself.
     Registration(&'a pb::RegisterNodeRequest),
+    Departure(&'a pb::SetDepartureRequest),
     Disk(&'a [u8]),
     Mirror(&'a str),
     Backup(Option<&'a pb::BackupRequest>),
@@ -107,11 +108,16 @@ impl<'a> Scope<'a> {
 }
 
 impl Object<'_> {
-    /// Whether the request changes nothing. Attach-only nodes repeat their registration.
+    /// Whether the request changes nothing. Attach-only nodes repeat their registration, and a
+    /// waiting drain its request.
     pub fn is_known(&self, state: &State) -> bool {
         match *self {
             Self::Registration(r) if r.node_id.is_empty() => {
                 state.knows_attacher(&attacher(r.clone()))
+            }
+            Self::Departure(r) => {
+                r.departure() == pb::Departure::Draining
+                    && state.departures().get(&r.node_name) == Some(&Departure::Draining)
             }
             _ => false,
         }
@@ -124,6 +130,10 @@ impl Object<'_> {
             Self::Named(kind, name) => format!("{kind} {}", shown(name, validate::NAME_BYTES_MAX)),
             Self::Node(id) => of_node(state, id),
             Self::Registration(r) => Object::Named("node", &r.name).describe(state),
+            Self::Departure(r) => {
+                let node = Object::Named("node", &r.node_name).describe(state);
+                format!("{node} ({:?})", r.departure())
+            }
             Self::Disk(id) => match DiskId::from_slice(id) {
                 Some(id) => format!("disk {id}"),
                 None => "disk ?".to_owned(),
@@ -237,6 +247,10 @@ requests! {
         Some(pb::set_service_request::Part::DiskId(id)) => Object::Disk(id),
         None => Object::Named("node or disk", "?"),
     });
+    SetDeparture(r: SetDepartureRequest) => Scope::changes(&r.request_id, Object::Departure(r));
+    ListDepartures(_r: ListDeparturesRequest) => Scope::READS;
+    ReportPods(_r: ReportPodsRequest) => Scope::READS;
+    PollFreezes(r: PollFreezesRequest) => Scope::READS.by(Actor::Registering { name: &r.node_name, node: &[] });
     GetRepairs(_r: GetRepairsRequest) => Scope::READS;
     CreatePool(r: CreatePoolRequest) => Scope::changes(&r.request_id, Object::Named("pool", &r.name));
     UpdatePool(r: UpdatePoolRequest) => Scope::changes(&r.request_id, Object::Named("pool", &r.name));

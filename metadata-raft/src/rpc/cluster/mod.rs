@@ -1,5 +1,6 @@
 //! RPCs for members, nodes, disks and pools.
 
+pub(crate) mod departures;
 pub(crate) mod disk_ownership;
 pub(crate) mod disks;
 pub(crate) mod drain;

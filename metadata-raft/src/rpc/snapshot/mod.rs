@@ -1,6 +1,10 @@
 //! Snapshot RPCs. `workflows::snapshot` has the protocol that takes a snapshot.
 
+pub(crate) mod freezes;
 pub(crate) mod reader;
+mod space_limit;
+
+use std::time::Duration;
 
 use ashlar_proto::ids::{ClientId, Epoch, SnapshotGroupId, SnapshotId, SnapshotNumber, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
@@ -16,6 +20,7 @@ use crate::model::{
     Answer, Command, NewSnapshot, Operation, ReserveSnapshots, Snapshot, SnapshotGroup,
     SnapshotState, State, validate, view,
 };
+use crate::workflows::freeze::freeze;
 use crate::workflows::snapshot::take_snapshots;
 
 /// Maximum page size.
@@ -27,7 +32,8 @@ pub(crate) async fn create_snapshots(
 ) -> Result<pb::CreateSnapshotsResponse, Fault> {
     let key = convert::request_key(&request.request_id)?;
     let must_be_new = request.must_be_new;
-    let reserve = reservation(request)?;
+    let freeze_wait = Duration::from_secs(request.freeze_wait_seconds.into());
+    let mut reserve = reservation(request)?;
     let remembered = {
         let state = cx.consensus.state();
         state.remembered(&key).map(|r| r.answer.clone())
@@ -36,11 +42,13 @@ pub(crate) async fn create_snapshots(
         cx.consensus.linearize().await?;
         return created_response(cx, &ids);
     }
+    cx.with_view(|_, view| space_limit::check(view, &reserve))?;
+    let frozen = freeze(cx, &mut reserve, freeze_wait).await?;
     // No read barrier is needed: the commands are validated when they are applied.
     let ids: Vec<_> = reserve.snapshots.iter().map(|s| s.id).collect();
     let (taken, taking) =
         take_snapshots(cx, key, ids.clone(), Operation::ReserveSnapshots(reserve)).await?;
-    drop(taking);
+    drop((taking, frozen));
     let answer = created_response(cx, &taken)?;
     // An earlier attempt of this request, whose response was lost, may have created them.
     let is_own = taken == ids || cx.consensus.state().remembered(&key).is_some();

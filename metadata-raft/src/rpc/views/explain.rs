@@ -14,6 +14,7 @@ use crate::health::advice::{Activity, advise};
 use crate::health::status::{disk_name, node_name};
 use crate::health::{volume_health, waits};
 use crate::model::{State, Volume, validate};
+use crate::rpc::volume::lookup::by_name_or_claim;
 
 /// Unknown replicas that are listed.
 const UNKNOWN_MAX: usize = 10_000;
@@ -75,12 +76,12 @@ pub(super) fn volume(cx: &Context, query: &str) -> Result<Explanation, Status> {
 }
 
 /// Finds a volume by id or name. A hidden volume's name counts if no other volume has it.
-fn find(state: &State, text: &str) -> Result<Arc<Volume>, Status> {
+pub(super) fn find(state: &State, text: &str) -> Result<Arc<Volume>, Status> {
     let by_id = text
         .parse::<VolumeId>()
         .ok()
         .and_then(|id| state.volume(id));
-    if let Some(volume) = by_id.or_else(|| state.volume_by_name(text)) {
+    if let Some(volume) = by_id.or(by_name_or_claim(state, text)?) {
         return Ok(volume.clone());
     }
     let hidden = state.volumes().filter(|volume| volume.name == text);

@@ -12,6 +12,7 @@ mod overview;
 mod protection;
 mod query;
 mod usage;
+mod volume;
 mod volumes;
 
 use std::time::Instant;
@@ -31,7 +32,7 @@ use crate::leader::liveness::View;
 use crate::model::State;
 
 const VIEWS: &str = "v1/overview, v1/health, v1/history, v1/nodes, v1/volumes, v1/rebuilds, v1/snapshots, \
-     v1/schedules, v1/backups, v1/mirrors, v1/audit, v1/usage, v1/explain and v1/unknown-replicas";
+     v1/schedules, v1/backups, v1/mirrors, v1/audit, v1/usage, v1/volume, v1/trash, v1/explain and v1/unknown-replicas";
 
 pub(crate) fn state_name(state: ReplicaState) -> &'static str {
     match state {
@@ -91,6 +92,9 @@ pub(crate) async fn get_view(cx: &Context, request: pb::GetViewRequest) -> Resul
             json(&proved(cx, overview, |overview| overview.health)?)?
         }
         "v1/explain" => json(&explain::volume(cx, &request.query)?)?,
+        "v1/volume" if awaits_reports(cx) => return Err(too_early().into()),
+        "v1/volume" => json(&volume::detail(cx, &request.query)?)?,
+        "v1/trash" => no_query().and_then(|_| json(&with_scene(cx, volume::trash)))?,
         "v1/unknown-replicas" => {
             no_query().and_then(|_| json(&with_scene(cx, explain::unknown_replicas)))?
         }

@@ -37,10 +37,21 @@ pub(super) fn snapshots(view: &View<'_>, query: &str) -> Result<view::Snapshots,
     found.retain(|s| s.is_listed());
     found.retain(|s| s.name.contains(&filter) || volume(s).contains(&filter));
     found.sort_by_key(|s| Reverse((s.created_unix_ms, s.id)));
-    let row = |s: &Snapshot| view::Snapshot {
+    Ok(view::Snapshots {
+        total: found.len() as u64,
+        snapshots: found
+            .iter()
+            .take(SNAPSHOTS_MAX)
+            .map(|s| snapshot(view, s))
+            .collect(),
+    })
+}
+
+pub(super) fn snapshot(view: &View<'_>, s: &Snapshot) -> view::Snapshot {
+    view::Snapshot {
         id: s.id.to_string(),
         name: s.name.clone(),
-        volume: volume(s).to_owned(),
+        volume: (view.state.volume(s.volume).map(|v| v.name.clone())).unwrap_or_default(),
         size_bytes: s.size_bytes,
         created_unix_ms: s.created_unix_ms,
         state: match s.state {
@@ -51,11 +62,7 @@ pub(super) fn snapshots(view: &View<'_>, query: &str) -> Result<view::Snapshots,
         }
         .to_owned(),
         group: s.group.as_ref().map(|group| group.name.clone()),
-    };
-    Ok(view::Snapshots {
-        total: found.len() as u64,
-        snapshots: found.iter().take(SNAPSHOTS_MAX).map(|s| row(s)).collect(),
-    })
+    }
 }
 
 /// All schedules, by name.

@@ -95,6 +95,7 @@ impl Wanted {
         let used = || scene.state.users(volume).any(|a| has(&user_name(scene, a)));
         fits && (self.filter.is_empty()
             || has(&volume.name)
+            || volume.claim().is_some_and(|claim| has(&claim))
             || pool()
             || labelled()
             || used()
@@ -133,13 +134,15 @@ pub(super) struct Page {
 
 /// A volume with the fields that its released Rust type lacks.
 #[derive(Serialize)]
-struct Row {
+pub(super) struct Row {
     #[serde(flatten)]
     volume: view::Volume,
     /// Names the faulty part; empty if the volume is `ok`.
     health_reason: String,
     /// Those of its disks that are offline or unreachable.
     offline_disk_ids: Vec<String>,
+    /// `NAMESPACE/NAME`.
+    claim: Option<String>,
 }
 
 fn user_name(scene: &Scene<'_>, user: &Attachment) -> String {
@@ -169,7 +172,7 @@ pub(super) fn page(scene: &Scene<'_>, wanted: &Wanted) -> Page {
     }
 }
 
-fn row(scene: &Scene<'_>, volume: &Volume) -> Row {
+pub(super) fn row(scene: &Scene<'_>, volume: &Volume) -> Row {
     let health = volume_health(scene.view, volume);
     let pool = scene.state.pool(volume.pool);
     let shown = view::Volume {
@@ -192,6 +195,7 @@ fn row(scene: &Scene<'_>, volume: &Volume) -> Row {
     let offline = volume.disks().into_iter().filter(|d| !scene.view.alive(*d));
     Row {
         volume: shown,
+        claim: volume.claim(),
         health_reason: health.reason(scene.view),
         offline_disk_ids: offline.map(|disk| disk.to_string()).collect(),
     }

@@ -5,6 +5,8 @@
 //!   `snapshot_gc` reconciler deletes it.
 //! - A retry finds the clone by name and source, even if the source was deleted.
 
+use std::time::Duration;
+
 use ashlar_proto::ids::{ClientId, Epoch, SnapshotId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
 use tonic::Status;
@@ -21,11 +23,15 @@ use crate::model::{
 };
 use crate::planner::relocation::{self, migrate};
 use crate::rpc::convert::{self, round_up, snapshot_id, volume_id};
+use crate::workflows::freeze::freeze;
 use crate::workflows::maintenance::vacate;
 use crate::workflows::snapshot::take_snapshots;
 
 /// First feature level with migration between pools.
 const MIGRATION_LEVEL: u32 = 2;
+
+/// Less than the time for which callers retry.
+const FREEZE_WAIT: Duration = Duration::from_secs(6);
 
 /// The next step of a clone request.
 enum Plan {
@@ -74,7 +80,7 @@ async fn clone_in_place(
         return propose_volume(cx, key, operation(clone)).await;
     }
     let id = SnapshotId::generate();
-    let reserve = ReserveSnapshots {
+    let mut reserve = ReserveSnapshots {
         snapshots: vec![NewSnapshot {
             id,
             name: format!("clone-{id}"),
@@ -84,10 +90,12 @@ async fn clone_in_place(
         group: None,
         created_unix_ms: clone.created_unix_ms,
     };
+    let frozen = freeze(cx, &mut reserve, FREEZE_WAIT).await?;
     // The snapshot needs its own request key; the caller's key is for the clone.
     let commit = RequestKey::generate();
     let (ids, taking) =
         take_snapshots(cx, commit, vec![id], Operation::ReserveForClone(reserve)).await?;
+    drop(frozen);
     clone.snapshot = ids.first().copied().unwrap_or(id);
     if request.size_bytes == 0
         && let Some(taken) = cx.consensus.state().snapshots().get(clone.snapshot)

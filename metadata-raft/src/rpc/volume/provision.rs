@@ -143,10 +143,10 @@ pub(crate) async fn get_volume(
     let found = cx.with_view(|state, view| {
         let volume = match id {
             Some(id) => state.volume(id).filter(|v| !v.hidden),
-            None => state.volume_by_name(&request.name),
+            None => super::lookup::by_name_or_claim(state, &request.name)?,
         };
-        volume.map(|v| clones::message(view, v))
-    });
+        Ok::<_, Status>(volume.map(|v| clones::message(view, v)))
+    })?;
     let mut volume = found.ok_or_else(|| {
         let shown: String = request
             .name

@@ -21,6 +21,7 @@ pub(in crate::server::tests) fn take(
         items,
         group_name: group.into(),
         must_be_new: false,
+        freeze_wait_seconds: 0,
     }
 }
 

@@ -1,0 +1,19 @@
+//! Labels of volumes and snapshots that several programs interpret.
+
+/// The namespace of a volume's claim.
+pub const CLAIM_NAMESPACE: &str = "csi.storage.k8s.io/pvc/namespace";
+/// The name of a volume's claim.
+pub const CLAIM_NAME: &str = "csi.storage.k8s.io/pvc/name";
+/// With the value `false`, on a volume or a requested snapshot: do not freeze the file system.
+pub const FREEZE: &str = "ashlar.io/freeze";
+/// With the value `true`, on a snapshot: its file system was frozen when it was reserved.
+pub const FROZEN: &str = "ashlar.io/frozen";
+/// The most space per replica that a volume's snapshots may retain: a size, or a percentage of the
+/// volume's size.
+pub const SNAPSHOT_SPACE_LIMIT: &str = "ashlar.io/snapshot-space-limit";
+
+/// A volume's claim as `NAMESPACE/NAME`. `label` looks up one of its labels.
+pub fn claim<'a>(label: impl Fn(&str) -> Option<&'a String>) -> Option<String> {
+    let (namespace, name) = (label(CLAIM_NAMESPACE)?, label(CLAIM_NAME)?);
+    Some(format!("{namespace}/{name}"))
+}
