@@ -18,6 +18,7 @@ use super::convert::{
     status_of, unexpected_reply,
 };
 use crate::daemon::{Daemon, LabelChange};
+use crate::discover::shared_file;
 use crate::disk_file::FormatRequest;
 use crate::engine::{AdminReply, AdminRequest, BlockList};
 use crate::store::SpaceOrder;
@@ -130,8 +131,14 @@ impl StorageDaemon for AdminService {
         if !path.is_absolute() {
             return Err(Status::invalid_argument("path: must be absolute"));
         }
+        let size_bytes = match request.keep_free_percent {
+            0 => request.size_bytes,
+            _ if path.exists() => 0,
+            percent => shared_file::size_for(&path, request.size_bytes, percent)
+                .map_err(Status::resource_exhausted)?,
+        };
         let format = request.format.then(|| FormatRequest {
-            size_bytes: (request.size_bytes > 0).then_some(request.size_bytes),
+            size_bytes: (size_bytes > 0).then_some(size_bytes),
             ..FormatRequest::default()
         });
         let labels: BTreeMap<String, String> = request.labels.into_iter().collect();

@@ -10,7 +10,9 @@
 //!   multipath device may come up later than the node.
 
 mod devices;
+mod rescan;
 mod selector;
+pub(crate) mod shared_file;
 #[cfg(test)]
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod tests;
@@ -24,6 +26,7 @@ use ashlar_proto::ids::DiskId;
 use procfs::Current as _;
 
 use self::devices::{DeviceNumber, Devices};
+pub use self::rescan::Rescan;
 pub use self::selector::Selector;
 use crate::config::{DiskEntry, NodeFile};
 use crate::disk_file::{self, FormatRequest};
@@ -127,6 +130,15 @@ impl Node {
         disks: &[Selector],
         exclude: &[Selector],
     ) -> Result<BTreeMap<PathBuf, Outcome>, DiscoverError> {
+        self.discover_among(disks, exclude, |_| true)
+    }
+
+    fn discover_among(
+        &self,
+        disks: &[Selector],
+        exclude: &[Selector],
+        is_considered: impl Fn(&PathBuf) -> bool,
+    ) -> Result<BTreeMap<PathBuf, Outcome>, DiscoverError> {
         // Each path, and whether a literal path selects it.
         let mut selected = BTreeMap::<PathBuf, bool>::new();
         for selector in disks {
@@ -139,6 +151,7 @@ impl Node {
                 selected.entry(path.clone()).or_default();
             }
         }
+        selected.retain(|path, _| is_considered(path));
         // Expanded last, so that a device that appears in between is not selected without its
         // exclusion.
         let mut paths = Vec::new();

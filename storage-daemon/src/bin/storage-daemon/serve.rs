@@ -9,6 +9,7 @@ use anyhow::Context as _;
 use ashlar_platform::grpc::{GuardLayer, Incoming, Security};
 use ashlar_platform::identity::Identity;
 use ashlar_platform::input::labels::Labels;
+use ashlar_platform::input::network::Network;
 use ashlar_platform::input::{duration, file, size};
 use ashlar_platform::observe::Observer;
 use ashlar_platform::sizing::{self, Resources};
@@ -19,6 +20,7 @@ use nbd_client::client::Members;
 use storage_daemon::config::{DataListen, DiscardPolicy, NodeFile, ServeConfig};
 use storage_daemon::control::{AdminService, OfflineRebuilder, observe, register_and_report};
 use storage_daemon::daemon::Daemon;
+use storage_daemon::discover::{Rescan, Selector};
 use storage_daemon::{metrics, readiness};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -59,6 +61,10 @@ pub(super) struct Serve {
     /// Serve the disks on this IP address. With IP:PORT, the disks use consecutive ports from PORT.
     #[arg(long, default_value = "127.0.0.1")]
     data_listen: DataListen,
+    /// Serve the disks on this machine's address in this network (a CIDR or an interface). Only
+    /// the port of --data-listen is used then.
+    #[arg(long, value_name = "NETWORK", conflicts_with = "advertise")]
+    data_network: Option<Network>,
     /// Advertise this IP address. Use it when listening on a wildcard address.
     #[arg(long)]
     advertise: Option<IpAddr>,
@@ -69,6 +75,8 @@ pub(super) struct Serve {
     /// Serve the disks listed in this file too, one path per line, as written by `discover`.
     #[arg(long, value_name = "FILE")]
     disk_list: Option<PathBuf>,
+    #[command(flatten)]
+    discovery: Discovery,
     #[command(flatten)]
     readiness: Readiness,
     /// Serve each disk on a unix socket in this directory as well, for nbd-client on the same machine.
@@ -95,6 +103,20 @@ pub(super) struct Serve {
     /// Limit the total rebuild traffic to each disk, such as 100MiB/s. 0 means unlimited.
     #[arg(long, value_name = "SIZE", value_parser = size::rate_argument, default_value = "0")]
     rebuild_bandwidth: u64,
+}
+
+#[derive(Args)]
+struct Discovery {
+    /// Serve devices that appear later and match this path or pattern, and format the blank ones,
+    /// as `discover` does. May be repeated.
+    #[arg(long, value_name = "PATH")]
+    discover: Vec<Selector>,
+    /// Exclude the disks that match this path or pattern from --discover. May be repeated.
+    #[arg(long, value_name = "PATH", requires = "discover")]
+    exclude: Vec<Selector>,
+    /// Look for such devices at this interval. One is used when it is seen for the second time.
+    #[arg(long, value_name = "DURATION", default_value_t = 60, value_parser = duration::seconds_at_least::<1>)]
+    discover_interval: u64,
 }
 
 #[derive(Args)]
@@ -134,6 +156,10 @@ pub(super) fn serve(mut arguments: Serve) -> anyhow::Result<()> {
             disks.push(canonical);
         }
     }
+    if let Some(network) = &arguments.data_network {
+        let address = network.own_address(arguments.data_listen.ip);
+        arguments.data_listen.ip = address.map_err(anyhow::Error::msg)?;
+    }
     let tls = arguments.security.open()?;
     if let Some(tls) = tls.as_ref().filter(|_| arguments.data_tls) {
         check_identity(&tls.credentials().identity, &arguments.node_name)?;
@@ -169,7 +195,12 @@ pub(super) fn serve(mut arguments: Serve) -> anyhow::Result<()> {
         .enable_all()
         .build()
         .context("cannot start the control plane's threads")?;
-    let outcome = runtime.block_on(run(config, arguments.metrics, arguments.readiness));
+    let outcome = runtime.block_on(run(
+        config,
+        arguments.metrics,
+        arguments.readiness,
+        arguments.discovery,
+    ));
     runtime.shutdown_timeout(THREADS_TIMEOUT);
     outcome
 }
@@ -178,6 +209,7 @@ async fn run(
     config: ServeConfig,
     observed_at: Option<SocketAddr>,
     probes: Readiness,
+    discovery: Discovery,
 ) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -233,6 +265,14 @@ async fn run(
     );
 
     daemon.serve_all().await;
+    let rescans = match discovery.discover.is_empty() {
+        true => None,
+        false => {
+            let rescan = Rescan::new(discovery.discover, discovery.exclude)?;
+            let interval = Duration::from_secs(discovery.discover_interval);
+            Some(tokio::spawn(rescan.run(Arc::clone(&daemon), interval)))
+        }
+    };
     let rebuilder = OfflineRebuilder::new(daemon.config(), daemon.node());
     let rebuilder = Arc::new(tokio::sync::Mutex::new(rebuilder));
     let reporter = tokio::spawn(register_and_report(
@@ -251,6 +291,9 @@ async fn run(
     };
     tracing::info!("stopping");
     reporter.abort();
+    if let Some(rescans) = rescans {
+        rescans.abort();
+    }
     rebuilder.lock().await.shut_down().await;
     daemon.stop_all().await;
     stop.send_replace(true);
