@@ -14,7 +14,7 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use nbd_client::node::command;
 use nbd_client::node::restart::standby;
 
-use crate::node::{NodeArgs, run_node};
+use crate::node::{CheckArgs, NodeArgs, run_check, run_node};
 use crate::process::runtime;
 use crate::serve::{ServeArgs, pair_endpoints, run_serve};
 use crate::stats::{StatsArgs, run_stats};
@@ -40,6 +40,8 @@ enum Command {
     Stats(StatsArgs),
     /// Run the node service, which attaches volumes as block devices.
     Node(NodeArgs),
+    /// Check that the kernel can attach volumes, and load its nbd module.
+    Check(CheckArgs),
     /// Exit with 0 if a given `node` process serves this node's devices or is in standby.
     Ready(standby::Ready),
     #[command(flatten)]
@@ -63,6 +65,7 @@ fn main() -> ExitCode {
                 }
                 Command::Stats(options) => run_stats(&options),
                 Command::Node(options) => run_node(options),
+                Command::Check(options) => run_check(&options),
                 Command::Ready(options) => {
                     runtime()?.block_on(options.probe()).context("not ready")?;
                     Ok(ExitCode::SUCCESS)

@@ -10,8 +10,10 @@ use std::time::Duration;
 use anyhow::Context as _;
 use ashlar_platform::grpc::Security;
 use ashlar_platform::input::duration;
+use ashlar_platform::input::network::Network;
 use clap::Args;
 use nbd_client::node;
+use nbd_client::node::restart::host_shutdown::Supervisor;
 use nbd_client::node::restart::standby::{self, StatusFile};
 
 use crate::process::{ThreadArgs, observer, run_daemon, serve_metrics, shutdown_signal};
@@ -64,12 +66,22 @@ pub(super) struct NodeArgs {
     /// disabled.
     #[arg(long, value_name = "IP", env = "ASHLAR_SHARE_IP")]
     share_ip: Option<IpAddr>,
+    /// Accept them on this machine's address in this network (a CIDR or an interface) instead, and
+    /// on --share-ip only if it has none there.
+    #[arg(long, value_name = "NETWORK", requires = "share_ip")]
+    share_network: Option<Network>,
+    /// Take SIGTERM for a shutdown of the machine if the program that listens on this unix socket,
+    /// such as kubelet, exits too. Devices are then synced and removed, and await no successor.
+    #[arg(long, value_name = "PATH")]
+    supervisor_socket: Option<PathBuf>,
     /// Allow this long for a volume to close cleanly.
     #[arg(long, value_name = "DURATION", default_value_t = 10, value_parser = duration::timeout_seconds)]
     close_timeout: u64,
 }
 
 pub(super) fn run_node(options: NodeArgs) -> anyhow::Result<ExitCode> {
+    let supervisor = options.supervisor_socket.and_then(Supervisor::find);
+    let socket = options.socket.clone();
     let config = node::NodeConfig {
         metadata: options.metadata,
         tls: options.security.open()?,
@@ -78,7 +90,7 @@ pub(super) fn run_node(options: NodeArgs) -> anyhow::Result<ExitCode> {
         socket: options.socket,
         local_sockets: options.local_sockets,
         threads: options.threads.apply(),
-        share: options.share_ip,
+        share: (options.share_ip).map(|ip| share_address(ip, options.share_network.as_ref())),
         close_timeout: Duration::from_secs(options.close_timeout),
         observer: observer(options.metrics)?,
     };
@@ -116,7 +128,13 @@ pub(super) fn run_node(options: NodeArgs) -> anyhow::Result<ExitCode> {
             }
             first => first?,
         };
-        node::run(config, &mut shutdown).await?;
+        let stop = async {
+            shutdown.as_mut().await;
+            if let Some(supervisor) = &supervisor {
+                supervisor.release_devices_at_shutdown(&socket).await;
+            }
+        };
+        node::run(config, Box::pin(stop)).await?;
         if !is_stopping.get() {
             // A signal that arrived during the handover would be lost in the restart below.
             let _ = tokio::time::timeout(Duration::from_millis(1), shutdown).await;
@@ -130,6 +148,36 @@ pub(super) fn run_node(options: NodeArgs) -> anyhow::Result<ExitCode> {
             .env(HANDED_OVER, "1")
             .exec();
         return Err(error).context("cannot restart in standby");
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// A node that only attaches volumes may reach the storage network through a router.
+fn share_address(own: IpAddr, network: Option<&Network>) -> IpAddr {
+    let found = network.map_or(Ok(own), |network| network.own_address(own));
+    found.unwrap_or_else(|why| {
+        tracing::warn!(why, "accepting multi-attach clients on --share-ip");
+        own
+    })
+}
+
+/// Arguments of `nbd-client check`.
+#[derive(Args, Debug)]
+pub(super) struct CheckArgs {
+    /// Write the problems to this file, and exit with 0 even if there are some.
+    #[arg(long, value_name = "PATH")]
+    report: Option<PathBuf>,
+}
+
+pub(super) fn run_check(options: &CheckArgs) -> anyhow::Result<ExitCode> {
+    let checked = node::device::require_nbd().map_err(anyhow::Error::from);
+    match (&options.report, checked) {
+        (Some(path), Err(problem)) => {
+            tracing::warn!("{problem:#}");
+            let written = std::fs::write(path, format!("{problem:#}"));
+            written.with_context(|| format!("cannot write {}", path.display()))?;
+        }
+        (_, checked) => checked?,
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -1,6 +1,7 @@
 //! Restarts and upgrades of the node service, which its devices outlive.
 
 pub(super) mod handover;
+pub mod host_shutdown;
 mod recovery;
 mod shutdown;
 pub mod standby;
