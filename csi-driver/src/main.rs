@@ -3,15 +3,18 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use ashlar_platform::grpc::Security;
+use ashlar_platform::input::duration;
 use ashlar_platform::input::labels::Labels;
 use ashlar_platform::telemetry::Telemetry;
 use clap::{Parser, ValueEnum};
 use csi_driver::identity;
 use csi_driver::kubernetes::Account;
 use csi_driver::luks::rotate_command;
+use csi_driver::mounter::freezer;
 use csi_driver::node::NodeOptions;
 use csi_driver::rwx;
 use csi_driver::rwx::controller::ShareOptions;
@@ -43,6 +46,13 @@ struct Arguments {
     /// Connect to the node's nbd-client at this socket (modes node and all).
     #[arg(long, value_name = "PATH", default_value = "/run/ashlar/nbd.sock")]
     nbd_socket: PathBuf,
+    /// Freeze mounted file systems for their snapshots, and record them in this directory meanwhile.
+    /// `csi-driver thaw-guard` thaws them if this process dies.
+    #[arg(long, value_name = "DIR")]
+    freeze_dir: Option<PathBuf>,
+    /// Trim each mounted file system at this interval. 0 disables it.
+    #[arg(long, value_name = "DURATION", default_value_t = 0, value_parser = duration::seconds)]
+    trim_interval: u64,
     /// Register under this CSI driver name.
     #[arg(long, default_value = "csi.ashlar.io", value_parser = identity::driver_name)]
     driver_name: String,
@@ -150,6 +160,9 @@ fn options(arguments: Arguments) -> anyhow::Result<Options> {
                     max_volumes: arguments.max_volumes_per_node,
                 },
                 nbd_socket: arguments.nbd_socket,
+                freeze_dir: arguments.freeze_dir,
+                trim_interval: (arguments.trim_interval > 0)
+                    .then(|| Duration::from_secs(arguments.trim_interval)),
             })
         }
     };
@@ -182,6 +195,7 @@ fn main() -> anyhow::Result<()> {
     match command.as_deref().and_then(std::ffi::OsStr::to_str) {
         Some(rotate_command::COMMAND) => return rotate_key(words),
         Some(rwx::server::COMMAND) => return rwx::server::main(words),
+        Some(freezer::GUARD_COMMAND) => return freezer::guard(words),
         _ => {}
     }
     let arguments = Arguments::parse();

@@ -106,6 +106,15 @@ impl Attacher {
         }
     }
 
+    /// All attachments.
+    pub(crate) async fn list(&self) -> Result<Vec<pb::Attachment>> {
+        let mut client = self.client.clone();
+        let call = client.list(pb::ListRequest::default());
+        Ok(finish("list the devices", ASK_TIMEOUT, call)
+            .await?
+            .attachments)
+    }
+
     /// Whether nbd-client answers.
     pub async fn answers(&self) -> bool {
         let mut client = self.client.clone();

@@ -14,7 +14,7 @@ use prost_types::Timestamp;
 
 use crate::clients::metadata::Metadata;
 use crate::error::{Error, Result};
-use crate::params::storage_class::NAME_LABEL;
+use crate::params::storage_class::{FREEZE_KEY, NAME_LABEL, freeze_label};
 use crate::params::{validate, volume_id};
 use crate::rpc;
 
@@ -48,10 +48,14 @@ pub fn labels(csi_name: &str, map: &HashMap<String, String>) -> Result<HashMap<S
     // In order, so that the same mistake gives the same message.
     for (key, value) in map.iter().collect::<BTreeMap<_, _>>() {
         let field = || format!("parameters[{key}]");
+        if key == FREEZE_KEY {
+            labels.extend(freeze_label(value).map_err(|why| Error::invalid(field(), why))?);
+            continue;
+        }
         if !METADATA_KEYS.contains(&key.as_str()) {
             return Err(Error::invalid(
                 field(),
-                "unknown parameter; accepted: type (snapshot or backup), in a VolumeSnapshotClass only",
+                "unknown parameter; accepted: freeze (true or false), and in a VolumeSnapshotClass type (snapshot or backup)",
             ));
         }
         if value.len() > LABEL_BYTES_MAX {
@@ -142,7 +146,7 @@ impl Metadata {
             items,
             group_name,
             must_be_new: false,
-            freeze_wait_seconds: 0,
+            freeze_wait_seconds: 30,
         };
         let taken = self
             .ask(doing, request, async |mut c, q| c.create_snapshots(q).await)

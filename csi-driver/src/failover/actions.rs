@@ -28,6 +28,7 @@ use super::planner::Plan;
 use super::survey::Survey;
 use super::{Failover, concurrently};
 use crate::error::{Error, Result};
+use crate::kubernetes::When as _;
 use crate::kubernetes::objects::{has_ended, is_deleting, name_of, node_is_ready, uid_of};
 use crate::kubernetes::{ApiError, Tenure, delete_uid};
 use crate::metrics::POD_FAILOVER_STEPS;

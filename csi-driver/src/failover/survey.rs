@@ -14,6 +14,7 @@ use sha2::{Digest as _, Sha256};
 use super::classify::{self, Claim, Kind};
 use super::{Failover, concurrently, planner};
 use crate::error::Result;
+use crate::kubernetes::When as _;
 use crate::kubernetes::objects::{has_ended, uid_of};
 
 /// The objects on a node that matter to failover.

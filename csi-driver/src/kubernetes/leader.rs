@@ -11,6 +11,7 @@
 
 use std::time::{Duration, Instant};
 
+use ashlar_kube::{ApiError, Client, Objects};
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use k8s_openapi::jiff::Timestamp;
@@ -18,7 +19,6 @@ use serde_json::json;
 use tokio::sync::watch;
 use tonic::Status;
 
-use super::client::{ApiError, Client, Objects};
 use crate::error::{Error, Result};
 
 /// A Lease that has not changed for this long is free.

@@ -4,6 +4,7 @@
 //! an empty file), and only when nothing is mounted there; after a mount the kernel is asked what is there.
 
 pub mod filesystem;
+pub mod freezer;
 pub mod loop_device;
 pub mod mkfs;
 mod mountinfo;

@@ -7,6 +7,7 @@
 mod encrypt;
 mod expand;
 mod format;
+mod freeze;
 mod held;
 mod info;
 mod publish;

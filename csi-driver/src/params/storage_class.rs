@@ -28,6 +28,9 @@ const FRONTEND: &str = "frontend";
 const ENCRYPTION: &str = "encryption";
 const ENCRYPTION_DISCARD: &str = "encryptionDiscard";
 const TAGS: &str = "labels";
+/// Whether snapshots freeze a mounted file system.
+pub(crate) const FREEZE_KEY: &str = "freeze";
+const SNAPSHOT_SPACE_LIMIT: &str = "snapshotSpaceLimit";
 const SHARE_SERVER: &str = "shareServer";
 const SHARE_SECRET: &str = "shareSecret";
 /// What external-provisioner adds with --extra-create-metadata; kept as labels for people.
@@ -45,7 +48,8 @@ const SECRET_KEYS: [&str; 3] = [
 ];
 const ACCEPTED: &str = "pool (a pool's name), csi.storage.k8s.io/fstype (ext4 or xfs), mkfsOptions (options of mkfs, separated by \
      spaces), blockSize (512 or 4096), encryption (none or luks2), encryptionDiscard (true or false), \
-     frontend (nbd or ublk), shareServer (auto, kernel or ganesha), shareSecret (a secret's name), labels (NAME=VALUE,...)";
+     frontend (nbd or ublk), shareServer (auto, kernel or ganesha), shareSecret (a secret's name), labels (NAME=VALUE,...), \
+     freeze (true or false), snapshotSpaceLimit (a size or a percentage)";
 
 /// Longest mkfsOptions: what a label holds.
 const MKFS_OPTIONS_BYTES_MAX: usize = 320;
@@ -179,6 +183,20 @@ pub struct Parameters {
     pub origin: BTreeMap<String, String>,
 }
 
+/// The label for a value of the parameter `freeze`. The default needs none.
+pub(crate) fn freeze_label(
+    value: &str,
+) -> std::result::Result<Option<(String, String)>, &'static str> {
+    match value {
+        "true" => Ok(None),
+        "false" => Ok(Some((
+            ashlar_proto::labels::FREEZE.to_owned(),
+            value.to_owned(),
+        ))),
+        _ => Err("accepted: true, false"),
+    }
+}
+
 impl Parameters {
     /// Reads a StorageClass' parameters.
     pub fn parse(map: &HashMap<String, String>) -> Result<Self> {
@@ -260,6 +278,22 @@ impl Parameters {
                     return Err(bad(SHARE_SECRET, value, "the name of a secret"));
                 }
                 self.share_secret = Some(value.to_owned());
+            }
+            FREEZE_KEY => {
+                let label =
+                    freeze_label(value).map_err(|_| bad(FREEZE_KEY, value, "true, false"))?;
+                self.origin.extend(label);
+            }
+            SNAPSHOT_SPACE_LIMIT => {
+                if ashlar_platform::input::share::bytes_of(value, 0).is_err() {
+                    return Err(bad(
+                        key,
+                        value,
+                        "a size such as 50Gi, or a percentage such as 200%",
+                    ));
+                }
+                let label = ashlar_proto::labels::SNAPSHOT_SPACE_LIMIT;
+                self.origin.insert(label.to_owned(), value.to_owned());
             }
             // Keys come in order: the claim's names are there.
             TAGS => match labels::parse(value, &self.origin) {

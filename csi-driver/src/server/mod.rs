@@ -27,6 +27,7 @@ use crate::failover::Failover;
 use crate::identity::IdentityService;
 use crate::kubernetes::{Account, AccountError};
 use crate::metrics::{self, CountLayer};
+use crate::mounter::freezer::Freezer;
 use crate::node::{NodeOptions, NodeService};
 use crate::rpc::addons::identity::identity_server::IdentityServer as AddonsIdentityServer;
 use crate::rpc::addons::reclaimspace::reclaim_space_node_server::ReclaimSpaceNodeServer;
@@ -82,6 +83,10 @@ pub struct NodeConfig {
     pub options: NodeOptions,
     /// Socket of nbd-client.
     pub nbd_socket: PathBuf,
+    /// Where frozen file systems are recorded; `None`: snapshots freeze nothing.
+    pub freeze_dir: Option<PathBuf>,
+    /// Time between trims of a mounted file system; `None`: only on request.
+    pub trim_interval: Option<Duration>,
 }
 
 /// Why nothing is served.
@@ -152,6 +157,12 @@ pub async fn serve(
             Some(SnapshotMetadataService::new(lists))
         }
     };
+    let config = options.node.as_ref();
+    let freezer = config.and_then(|c| c.freeze_dir.clone()).map(Freezer);
+    let trim_interval = config.and_then(|c| c.trim_interval);
+    if let Some(freezer) = &freezer {
+        freezer.thaw_older(Duration::ZERO).await;
+    }
     let node = match options.node {
         None => None,
         Some(config) => Some(node(config, metadata.clone())?),
@@ -173,6 +184,13 @@ pub async fn serve(
     }
     if let Some(node) = node.clone() {
         tokio::spawn(register(node.clone()));
+        if let Some(freezer) = &freezer {
+            tokio::spawn(freezer.clone().watch());
+            tokio::spawn(node.clone().follow_freezes(freezer.clone()));
+        }
+        if let Some(interval) = trim_interval {
+            tokio::spawn(node.clone().trim_periodically(interval));
+        }
         tokio::spawn(node.keep_connected(options.driver_name.clone()));
     }
     if let Some((_, observer)) = &observer {
@@ -227,6 +245,9 @@ pub async fn serve(
         () = limited => {}
     }
     remove(&options.socket);
+    if let Some(freezer) = freezer {
+        freezer.thaw_older(Duration::ZERO).await;
+    }
     Ok(())
 }
 

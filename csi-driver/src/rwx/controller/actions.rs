@@ -23,6 +23,7 @@ use super::record::{Record, name, pod_name};
 use super::template::{self, Filling};
 use super::{LABEL, Shares, other_use};
 use crate::error::{Error, Result};
+use crate::kubernetes::When as _;
 use crate::kubernetes::objects::{
     has_ended, is_deleting, name_of, node_is_ready, node_of, pod_is_ready,
 };
@@ -71,7 +72,7 @@ pub(super) struct Ground {
     /// Servers on each node.
     servers: HashMap<String, usize>,
     /// Whether a node takes pods.
-    takes: HashMap<String, bool>,
+    takes: HashMap<String, Standing>,
     /// Most nodes are still to come.
     pub(super) is_too_early: bool,
     /// For the next turn.
@@ -141,15 +142,40 @@ impl Ground {
             // Who wishes to share it is told by `Shares::publish`.
             return Ok(None);
         }
-        for node in self.order(share, &volume).into_iter().take(NODES_ASKED_MAX) {
-            if self.takes_pods(shares, &node).await? {
-                *self.servers.entry(node.clone()).or_insert(0) += 1;
-                return Ok(Some(Start {
-                    share: share.clone(),
-                    reason,
-                    volume,
-                    node,
-                }));
+        let Some(node) = self.choose(shares, share, &volume).await? else {
+            return Ok(None);
+        };
+        *self.servers.entry(node.clone()).or_insert(0) += 1;
+        Ok(Some(Start {
+            share: share.clone(),
+            reason,
+            volume,
+            node,
+        }))
+    }
+
+    /// A schedulable node or, if there is none, a cordoned one that uses the share. Its clients
+    /// could not even unmount without a server, and its drain would never end.
+    async fn choose(
+        &mut self,
+        shares: &Shares,
+        share: &Share,
+        volume: &pb::Volume,
+    ) -> Result<Option<String>> {
+        let nodes = self.order(share, volume);
+        for node in nodes.iter().take(NODES_ASKED_MAX) {
+            if self.standing(shares, node).await? == Standing::Schedulable {
+                return Ok(Some(node.clone()));
+            }
+        }
+        if nodes.iter().all(|node| self.refused.contains_key(node)) {
+            let users = nodes
+                .iter()
+                .filter(|node| share.record.users.contains_key(*node));
+            for node in users.take(NODES_ASKED_MAX) {
+                if self.standing(shares, node).await? != Standing::Down {
+                    return Ok(Some(node.clone()));
+                }
             }
         }
         Ok(None)
@@ -173,22 +199,34 @@ impl Ground {
         placement::order(candidates.collect(), &share.record.avoided(unix_ms()))
     }
 
-    async fn takes_pods(&mut self, shares: &Shares, node: &str) -> Result<bool> {
+    async fn standing(&mut self, shares: &Shares, node: &str) -> Result<Standing> {
         if let Some(takes) = self.takes.get(node) {
             return Ok(*takes);
         }
         let found = shares.inner.api.all::<Node>().get(node).await;
         let found = found.map_err(|e| e.when(format!("read node {node}")))?;
         let is_cordoned = |n: &Node| n.spec.as_ref().and_then(|s| s.unschedulable) == Some(true);
-        let takes = found.is_some_and(|n| !is_cordoned(&n) && node_is_ready(&n));
+        let takes = match found.filter(node_is_ready) {
+            None => Standing::Down,
+            Some(node) if is_cordoned(&node) => Standing::Cordoned,
+            Some(_) => Standing::Schedulable,
+        };
         self.takes.insert(node.to_owned(), takes);
-        if takes {
+        if takes == Standing::Schedulable {
             self.refused.remove(node);
         } else {
             self.refused.insert(node.to_owned(), Instant::now());
         }
         Ok(takes)
     }
+}
+
+/// Whether a node can run a server.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Standing {
+    Schedulable,
+    Cordoned,
+    Down,
 }
 
 impl Shares {

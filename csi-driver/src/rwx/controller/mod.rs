@@ -46,6 +46,7 @@ use self::record::{Record, name, pod_name, volume_of};
 use self::servers::Servers;
 use crate::clients::metadata::Metadata;
 use crate::error::{Error, Result};
+use crate::kubernetes::When as _;
 use crate::kubernetes::objects::{address_like, cluster_ip, name_of};
 use crate::kubernetes::{ApiError, Client, Leader};
 #[doc(hidden)]

@@ -14,6 +14,7 @@ use super::Shares;
 use super::actions::Share;
 use super::record::{Record, server_of, volume_of};
 use crate::error::Result;
+use crate::kubernetes::When as _;
 use crate::kubernetes::objects::name_of;
 use crate::kubernetes::{Cache, Client, Object};
 

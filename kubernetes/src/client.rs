@@ -17,12 +17,9 @@ use kube::runtime::events::{Recorder, Reporter};
 use kube::{Api, Config, Resource, ResourceExt as _};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tonic::Status;
 use tonic::codegen::http::header::AUTHORIZATION;
 use tonic::codegen::http::{HeaderValue, Request};
 use tower::util::MapRequestLayer;
-
-use crate::error::Error;
 
 /// Time limit of a request.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -85,16 +82,6 @@ pub enum ApiError {
 }
 
 impl ApiError {
-    /// The driver's error for a failure during the operation `doing`.
-    pub fn when(self, doing: impl Into<String>) -> Error {
-        let text = self.to_string();
-        let status = match self {
-            Self::Refused { .. } => Status::failed_precondition(text),
-            _ => Status::unavailable(text),
-        };
-        Error::remote(doing, status)
-    }
-
     fn from_status(code: u16, reason: &str, message: &str) -> Self {
         match code {
             404 => Self::Missing,
@@ -125,7 +112,7 @@ impl From<kube::Error> for ApiError {
 
 type Result<T> = std::result::Result<T, ApiError>;
 
-/// A built-in kind of Kubernetes object.
+/// A kind of Kubernetes object.
 pub trait Object:
     Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static
 {
@@ -268,6 +255,46 @@ impl<K: Object> Objects<K> {
         limited(self.0.patch_status(&name, &params, &change)).await
     }
 
+    /// Applies a merge patch to a subresource, unless the object has changed since `read`.
+    pub async fn patch_subresource(&self, name: &str, read: &K, mut change: Value) -> Result<K> {
+        change["metadata"]["resourceVersion"] = json!(read.resource_version());
+        let (object, params) = (read.name_any(), PatchParams::default());
+        let change = Patch::Merge(change);
+        limited(self.0.patch_subresource(name, &object, &params, &change)).await
+    }
+
+    /// Replaces the `approval` or another subresource. `object` is JSON, and names its version.
+    pub async fn replace_subresource(&self, name: &str, read: &K, object: &Value) -> Result<K> {
+        let body = object.to_string().into_bytes();
+        let request = kube::core::Request::new(self.0.resource_url())
+            .replace_subresource(name, &read.name_any(), &PostParams::default(), body)
+            .map_err(kube::Error::BuildRequest)?;
+        limited(self.0.clone().into_client().request(request)).await
+    }
+
+    /// Creates or updates an object by server-side apply, and takes over its fields.
+    pub async fn apply(&self, name: &str, manager: &str, object: &Value) -> Result<K> {
+        let params = PatchParams::apply(manager).force();
+        limited(self.0.patch(name, &params, &Patch::Apply(object))).await
+    }
+
+    /// Evicts a pod. A disruption budget that forbids it now gives [`ApiError::Unavailable`].
+    pub async fn evict(&self, pod: &K) -> Result<()> {
+        let name = pod.name_any();
+        let eviction = json!({
+            "apiVersion": "policy/v1",
+            "kind": "Eviction",
+            "metadata": { "name": name },
+            "deleteOptions": { "preconditions": { "uid": pod.uid() } },
+        });
+        let body = eviction.to_string().into_bytes();
+        let request = kube::core::Request::new(self.0.resource_url())
+            .create_subresource("eviction", &name, &PostParams::default(), body)
+            .map_err(kube::Error::BuildRequest)?;
+        let client = self.0.clone().into_client();
+        limited(client.request_text(request)).await.map(drop)
+    }
+
     /// Deletes an object. It is no error if the object does not exist.
     pub async fn delete(&self, name: &str, params: &DeleteParams) -> Result<()> {
         match limited(self.0.delete(name, params)).await {
@@ -309,7 +336,6 @@ mod tests {
     use rcgen::{CertifiedKey, KeyPair, generate_simple_self_signed};
     use rustls::pki_types::PrivateKeyDer;
     use rustls::{ServerConfig, ServerConnection, Stream};
-    use tonic::Code;
 
     use super::*;
 
@@ -404,13 +430,11 @@ mod tests {
     }
 
     #[test]
-    fn only_a_refusal_is_final() {
+    fn statuses_are_told_apart() {
         let error = |code, reason| ApiError::from_status(code, reason, "");
-        let code = |code, reason| error(code, reason).when("x").code();
         assert_eq!(error(409, "AlreadyExists"), ApiError::Exists);
         assert_eq!(error(409, "Conflict"), ApiError::Conflict);
-        assert_eq!(code(503, ""), Code::Unavailable);
-        assert_eq!(code(409, "Conflict"), Code::Unavailable);
-        assert_eq!(code(403, "Forbidden"), Code::FailedPrecondition);
+        assert!(matches!(error(503, ""), ApiError::Unavailable(_)));
+        assert!(matches!(error(403, "Forbidden"), ApiError::Refused { .. }));
     }
 }
