@@ -1,7 +1,7 @@
 # Ashlar's two images. Build one with `--target ashlar` or `--target ashlar-node`.
 #
-#   ashlar        metadata-raft, storage-daemon, and the ashlar command; nothing else on top of the base but certificate authorities
-#   ashlar-node   nbd-client and csi-driver with the programs that they start: mkfs, fsck, mount, cryptsetup, modprobe, NFS servers
+#   ashlar        metadata-raft, storage-daemon, the operator and the ashlar command; nothing else on top of the base but certificate authorities
+#   ashlar-node   nbd-client, csi-driver and the operator's certificate agent, with the programs that they start: mkfs, fsck, mount, cryptsetup, modprobe, NFS servers
 #
 # Arguments:
 #   BASE      a Debian 12 image, or what is like it, for the result
@@ -14,9 +14,9 @@ ARG BINARIES=build
 FROM ${BUILDER} AS build
 WORKDIR /src
 COPY . .
-RUN cargo build --release --locked -p metadata-raft -p storage-daemon -p nbd-client -p csi-driver -p ashlar-cli \
+RUN cargo build --release --locked -p metadata-raft -p storage-daemon -p nbd-client -p csi-driver -p ashlar-cli -p ashlar-operator \
     && mkdir /out \
-    && for program in metadata-raft storage-daemon nbd-client csi-driver ashlar; do \
+    && for program in metadata-raft storage-daemon nbd-client csi-driver ashlar ashlar-operator; do \
         strip --strip-unneeded -o "/out/$program" "target/release/$program" || exit 1; \
     done \
     && rm -rf target
@@ -32,7 +32,7 @@ RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates
 FROM ${BASE} AS ashlar
 # Who may sign for an object storage: without any, backups have no client for S3, not even by http.
 COPY --from=authorities /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
-COPY --from=binaries /out/metadata-raft /out/storage-daemon /out/ashlar /out/nbd-client /usr/local/bin/
+COPY --from=binaries /out/metadata-raft /out/storage-daemon /out/ashlar /out/ashlar-operator /out/nbd-client /usr/local/bin/
 # Nobody in particular. The storage daemon needs root for block devices, and says so in its pod.
 USER 65532:65532
 CMD ["/usr/local/bin/ashlar", "help"]
@@ -45,6 +45,6 @@ RUN apt-get update \
     && ln -sf ../proc/self/mounts /etc/mtab \
     && apt-get clean \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/log/apt /var/log/dpkg.log
-COPY --from=binaries /out/nbd-client /out/csi-driver /usr/local/bin/
+COPY --from=binaries /out/nbd-client /out/csi-driver /out/ashlar-operator /usr/local/bin/
 # Both run as root on nodes: they mount. The controller part of csi-driver runs as 65532, as its pod says.
 CMD ["/usr/local/bin/csi-driver", "--help"]

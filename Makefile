@@ -4,7 +4,7 @@ TARGET := $(or $(CARGO_TARGET_DIR),target)
 BIN := $(TARGET)/release
 CHAOS ?= --seconds 3600
 DEMO_PROGRAMS := -p metadata-raft -p storage-daemon -p nbd-client -p ashlar-cli -p ashlar-bench
-PROGRAMS := $(DEMO_PROGRAMS) -p csi-driver
+PROGRAMS := $(DEMO_PROGRAMS) -p csi-driver -p ashlar-operator
 CLUSTER = $(TARGET)/debug/ashlar-kubernetes --tools "$$(.ci/install-go-tools.sh --directory)" --programs $(BIN) --directory $(TARGET)/kubernetes
 # Ceph is absent on a machine without apt.
 CONTENDERS = --baseline $(TARGET)/baseline $$([ ! -d $(TARGET)/ceph ] || echo --ceph $(TARGET)/ceph)

@@ -207,7 +207,7 @@ else
     trees="$trees $context"
     rm -rf "$context"
     mkdir -p "$context/dist"
-    for program in metadata-raft storage-daemon ashlar nbd-client csi-driver; do
+    for program in metadata-raft storage-daemon ashlar ashlar-operator nbd-client csi-driver; do
         [ -x "$programs/$program" ] || fail "$programs/$program is not built"
         strip --strip-unneeded -p -o "$context/dist/$program" "$programs/$program"
     done
@@ -281,12 +281,12 @@ added=$(files_of "$tree" | comm -13 "$work/base.files" - | tr '\n' ' ')
 [ "$(user_of ashlar)" = 65532:65532 ] || fail "ashlar runs as $(user_of ashlar)"
 [ "$(echo "id -u; id -g" | inside | tr '\n' :)" = 65532:65532: ] || fail "a process of ashlar is not 65532:65532"
 ok "ashlar runs as 65532:65532"
-all_run metadata-raft storage-daemon ashlar nbd-client
-[ "$added" = "./etc/ssl/certs/ca-certificates.crt ./usr/local/bin/ashlar ./usr/local/bin/metadata-raft ./usr/local/bin/nbd-client ./usr/local/bin/storage-daemon " ] || fail "ashlar has more than its programs: $added"
+all_run metadata-raft storage-daemon ashlar ashlar-operator nbd-client
+[ "$added" = "./etc/ssl/certs/ca-certificates.crt ./usr/local/bin/ashlar ./usr/local/bin/ashlar-operator ./usr/local/bin/metadata-raft ./usr/local/bin/nbd-client ./usr/local/bin/storage-daemon " ] || fail "ashlar has more than its programs: $added"
 nothing_needless "$tree" ashlar
 asks_debian "$tree" ashlar
 size=$(programs_of "$tree" ashlar)
-ok "ashlar adds to the base: 4 programs, $size MiB"
+ok "ashlar adds to the base: 5 programs, $size MiB"
 # As the pods use it: a disk in a directory that is somebody's, a node that starts, and the scripts' own tools.
 inside <<'END' || fail "ashlar cannot format and inspect a disk as its user"
 storage-daemon format /tmp/disk --size 256MiB >/dev/null
@@ -306,15 +306,15 @@ ok "ashlar has a client for S3"
 from localhost/ashlar-node
 added=$(files_of "$tree" | comm -13 "$work/base.files" - | grep /usr/local/ | tr '\n' ' ')
 [ -L "$tree/etc/mtab" ] || fail "ashlar-node has no /etc/mtab, which NFS-Ganesha needs"
-all_run nbd-client csi-driver
-[ "$added" = "./usr/local/bin/csi-driver ./usr/local/bin/nbd-client " ] || fail "ashlar-node has other programs: $added"
+all_run nbd-client csi-driver ashlar-operator
+[ "$added" = "./usr/local/bin/ashlar-operator ./usr/local/bin/csi-driver ./usr/local/bin/nbd-client " ] || fail "ashlar-node has other programs: $added"
 nothing_needless "$tree" ashlar-node
 asks_debian "$tree" ashlar-node
 size=$(programs_of "$tree" ashlar-node)
 packages=$(packages_of "$tree" | comm -13 "$work/base.packages" - | tr '\n' ' ')
 grown=$(($(size_of "$tree") - base_size))
 [ "$grown" -le $packages_max ] || fail "ashlar-node's packages add $grown MiB, more than $packages_max: $packages"
-ok "ashlar-node adds to the base: 2 programs, $size MiB, and packages, $grown MiB: $packages"
+ok "ashlar-node adds to the base: 3 programs, $size MiB, and packages, $grown MiB: $packages"
 
 # Every program that these two start, by what their code says; the library calls of a program that is there must be found, too.
 spawned=$(find nbd-client/src csi-driver/src -name '*.rs' ! -name '*tests.rs' -exec awk 'FNR == 1 { on = 1 } /^#\[cfg\(test\)\]/ { on = 0 } on' {} + |

@@ -68,7 +68,7 @@ build() { test_cargo build --workspace --locked --bins --tests; }
 # The two excluded crates turn on the test features. Cargo keeps the output of a workspace wrapper
 # apart from that of other builds, and shares the third-party crates.
 build_without_test_features() {
-    local binaries=(ashlar csi-driver metadata-raft nbd-client storage-daemon)
+    local binaries=(ashlar ashlar-operator csi-driver metadata-raft nbd-client storage-daemon)
     CARGO_INCREMENTAL=0 RUSTC_WORKSPACE_WRAPPER=$PWD/.ci/unoptimized-rustc.sh cargo build --locked \
         --workspace --exclude ashlar-tests --exclude ashlar-fuzz "${binaries[@]/#/--bin=}" &&
         mkdir -p "$target/smoke" && ln -f "${binaries[@]/#/$target/debug/}" "$target/smoke"

@@ -1,0 +1,69 @@
+# The operator installs and upgrades this CRD. Raise the revision with every change.
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: volumereverts.ashlar.io
+  annotations:
+    ashlar.io/revision: "1"
+spec:
+  group: ashlar.io
+  scope: Namespaced
+  names: { kind: VolumeRevert, plural: volumereverts, singular: volumerevert, categories: [ashlar] }
+  versions:
+    - name: v1alpha1
+      served: true
+      storage: true
+      subresources: { status: {} }
+      additionalPrinterColumns:
+        - { name: Claim, type: string, jsonPath: '.spec.claimName' }
+        - { name: Phase, type: string, jsonPath: '.status.phase' }
+        - { name: Message, type: string, jsonPath: '.status.message' }
+        - { name: Age, type: date, jsonPath: '.metadata.creationTimestamp' }
+      schema:
+        openAPIV3Schema:
+          description: A request to overwrite an unused claim with its snapshot or with a backup. It runs once.
+          type: object
+          required: [spec]
+          properties:
+            spec:
+              type: object
+              required: [claimName]
+              x-kubernetes-validations:
+                - rule: has(self.volumeSnapshotName) != has(self.backupId)
+                  message: set either volumeSnapshotName or backupId
+                - rule: self == oldSelf
+                  message: a request cannot change; create another
+              properties:
+                claimName:
+                  description: The claim in this namespace to overwrite.
+                  type: string
+                  pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                  maxLength: 253
+                volumeSnapshotName:
+                  description: A VolumeSnapshot of that claim, or one that is a backup.
+                  type: string
+                  pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                  maxLength: 253
+                backupId:
+                  description: A backup in the default repository, of a claim in this namespace.
+                  type: string
+                  pattern: ^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$
+                  maxLength: 36
+            status:
+              type: object
+              properties:
+                phase: { type: string, enum: [Pending, Running, Succeeded, Failed] }
+                message: { type: string }
+                conditions:
+                  type: array
+                  x-kubernetes-list-type: map
+                  x-kubernetes-list-map-keys: [type]
+                  items:
+                    type: object
+                    required: [type, status]
+                    properties:
+                      type: { type: string }
+                      status: { type: string, enum: ["True", "False", Unknown] }
+                      reason: { type: string }
+                      message: { type: string }
+                      lastTransitionTime: { type: string, format: date-time }

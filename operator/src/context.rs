@@ -1,0 +1,156 @@
+//! What the controllers share: clients, settings and caches, and the loop that runs them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use ashlar_kube::events::EventQueue;
+use ashlar_kube::{ApiError, Cache, Client, Object};
+use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use kube::ResourceExt as _;
+use serde_json::{Value, json};
+
+use crate::config::Config;
+use crate::metadata::Metadata;
+
+pub const COMPONENT: &str = "app.kubernetes.io/component";
+
+pub struct Context {
+    pub api: Client,
+    pub metadata: Metadata,
+    pub config: Config,
+    pub events: EventQueue,
+    pub nodes: Cache<Node>,
+    /// The pods of the release.
+    pub pods: Cache<Pod>,
+    /// The claims in the release's namespace.
+    pub claims: Cache<PersistentVolumeClaim>,
+    pub volumes: Cache<PersistentVolume>,
+}
+
+impl Context {
+    /// Returns once the caches are complete.
+    pub async fn start(api: Client, metadata: Metadata, config: Config) -> Self {
+        let without_images = |node: &mut Node| {
+            if let Some(status) = &mut node.status {
+                status.images = None;
+            }
+        };
+        let cx = Self {
+            events: EventQueue::start(&api, "ashlar.io/operator", "Reconcile"),
+            nodes: Cache::watch(api.all(), "", without_images, None),
+            pods: Cache::watch(api.own(), &config.selector(), |_| (), None),
+            claims: Cache::watch(api.own(), "", |_| (), None),
+            volumes: Cache::watch(api.all(), "", |_| (), None),
+            api,
+            metadata,
+            config,
+        };
+        tokio::join!(
+            cx.nodes.ready(),
+            cx.pods.ready(),
+            cx.claims.ready(),
+            cx.volumes.ready()
+        );
+        cx
+    }
+
+    /// The pods of one of the chart's components.
+    pub fn pods_of(&self, component: &str) -> Vec<Arc<Pod>> {
+        let mut pods = self.pods.objects();
+        pods.retain(|pod| label(&**pod, COMPONENT) == Some(component));
+        pods
+    }
+
+    /// The labels of an object that the operator creates.
+    pub fn labels(&self, component: &str) -> Value {
+        json!({
+            "app.kubernetes.io/name": "ashlar",
+            "app.kubernetes.io/instance": self.config.release,
+            "app.kubernetes.io/managed-by": "ashlar-operator",
+            COMPONENT: component,
+        })
+    }
+
+    /// The owner of objects that must outlive the operator's pod, but not the release.
+    pub async fn owner_references(&self) -> anyhow::Result<Value> {
+        let name = format!("{}-operator", self.config.name);
+        let owner = self.api.own::<ConfigMap>().get(&name).await?;
+        let owner = owner.ok_or_else(|| anyhow::anyhow!("the ConfigMap {name} does not exist"))?;
+        Ok(json!([{
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "name": name,
+            "uid": owner.uid(),
+            "controller": true,
+        }]))
+    }
+}
+
+pub fn label<'a>(object: &'a impl Object, key: &str) -> Option<&'a str> {
+    object.labels().get(key).map(String::as_str)
+}
+
+pub fn annotation<'a>(object: &'a impl Object, key: &str) -> Option<&'a str> {
+    object.annotations().get(key).map(String::as_str)
+}
+
+/// The time since an object's creation.
+pub fn age_seconds(object: &impl Object) -> i64 {
+    object
+        .creation_timestamp()
+        .map_or(0, |at| seconds_since(&at))
+}
+
+pub fn seconds_since(time: &k8s_openapi::apimachinery::pkg::apis::meta::v1::Time) -> i64 {
+    k8s_openapi::jiff::Timestamp::now().as_second() - time.0.as_second()
+}
+
+/// Runs rounds for ever. An error is logged when it first occurs.
+pub async fn repeat(
+    task: &str,
+    pause: Duration,
+    mut round: impl AsyncFnMut() -> anyhow::Result<()>,
+) {
+    let mut reported = String::new();
+    loop {
+        let failure = Box::pin(round())
+            .await
+            .err()
+            .filter(|error| !is_race(error));
+        let failure = failure
+            .map(|error| format!("{error:#}"))
+            .unwrap_or_default();
+        if !failure.is_empty() && failure != reported {
+            tracing::warn!(error = failure, "cannot {task}; retrying");
+        }
+        reported = failure;
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// Whether a cache was behind, which the next round mends.
+fn is_race(error: &anyhow::Error) -> bool {
+    matches!(
+        error.downcast_ref(),
+        Some(ApiError::Conflict | ApiError::Exists)
+    )
+}
+
+/// The outcome of a round that goes on after an error, so that one object cannot block the others.
+#[derive(Default)]
+pub struct Errors(Option<anyhow::Error>);
+
+impl Errors {
+    pub fn note<T>(&mut self, object: &str, outcome: anyhow::Result<T>) -> Option<T> {
+        let first = |error: anyhow::Error| {
+            if self.0.is_none() && !is_race(&error) {
+                self.0 = Some(error.context(object.to_owned()));
+            }
+        };
+        outcome.map_err(first).ok()
+    }
+
+    pub fn finish(self) -> anyhow::Result<()> {
+        self.0.map_or(Ok(()), Err)
+    }
+}

@@ -1,0 +1,234 @@
+//! Cordons, drains and deletions of nodes (docs/internals/operator.md, N1 to N4).
+//!
+//! Invariants:
+//! - A guard goes only after Raft has recorded the approval. Any error leaves it in place.
+//! - Every change follows a fresh read of the Node and its guard.
+
+use ashlar_kube::events::{EventType, node_reference};
+use ashlar_proto::rpc::metadata::Departure;
+use k8s_openapi::api::core::v1::Node;
+use serde_json::json;
+
+use super::guard::{Guard, Stance};
+use crate::context::{Context, annotation};
+use crate::scheduling::is_cordoned;
+
+/// On a Node: its next drain waits for nothing.
+pub const OVERRIDE: &str = "ashlar.io/allow-drain";
+
+/// What decides a node's next step.
+#[derive(Clone, Copy, Debug)]
+pub struct Facts {
+    /// `None` if there is no such Node.
+    pub is_cordoned: Option<bool>,
+    pub is_overridden: bool,
+    /// `None` if the node has no guard objects.
+    pub stance: Option<Stance>,
+    pub needs_guard: bool,
+    /// Whether the cluster knows it, and it has been a Kubernetes node.
+    pub is_ours: bool,
+    /// `None` while the metadata cluster is unavailable.
+    pub recorded: Option<Departure>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Step {
+    Rest,
+    Record(Departure),
+    Guard,
+    Unguard,
+    /// A drain has reached the guard.
+    Ask,
+    /// Approve the drain without a check.
+    Allow,
+}
+
+impl Facts {
+    pub fn with(self, node: Option<&Node>, guard: &Guard) -> Self {
+        Self {
+            is_cordoned: node.map(is_cordoned),
+            is_overridden: node.is_some_and(|node| annotation(node, OVERRIDE) == Some("true")),
+            stance: (!guard.is_absent()).then(|| guard.stance()),
+            ..self
+        }
+    }
+
+    pub fn step(self) -> Step {
+        let record = |wanted| {
+            let differs = self.is_ours && self.recorded.is_some_and(|recorded| recorded != wanted);
+            differs.then_some(Step::Record(wanted))
+        };
+        let unguard = self.stance.map(|_| Step::Unguard);
+        let guard = (self.stance != Some(Stance::Standing)).then_some(Step::Guard);
+        let guard = if self.needs_guard { guard } else { unguard };
+        let step = match (self.is_cordoned, self.stance) {
+            (None, _) => record(Departure::Deleted).or(unguard),
+            (Some(false), _) => record(Departure::None).or(guard),
+            _ if self.recorded == Some(Departure::Approved) => unguard,
+            _ if self.is_overridden => (self.stance.is_some()
+                || record(Departure::Approved).is_some())
+            .then_some(Step::Allow),
+            _ if !self.needs_guard => record(Departure::Cordoned).or(unguard),
+            (_, Some(Stance::Overridden)) => self.recorded.map(|_| Step::Allow),
+            (_, Some(Stance::Approached)) => Some(Step::Ask),
+            // It may be approved.
+            (_, None) if self.recorded.is_none() => None,
+            _ => guard.or(record(Departure::Cordoned)),
+        };
+        step.unwrap_or(Step::Rest)
+    }
+}
+
+/// Takes a node's next step. Returns why its drain waits, if it does. `obstacle` is a reason that
+/// the metadata cluster cannot see.
+pub async fn advance(
+    cx: &Context,
+    name: &str,
+    facts: Facts,
+    obstacle: impl AsyncFnOnce() -> anyhow::Result<Option<String>>,
+) -> anyhow::Result<Option<String>> {
+    let node = cx.api.all::<Node>().get(name).await?;
+    let guard = Guard::read(cx, name).await?;
+    let facts = facts.with(node.as_ref(), &guard);
+    match facts.step() {
+        Step::Rest => {}
+        Step::Record(departure) => {
+            let has_drained = facts.recorded == Some(Departure::Approved) && facts.is_overridden;
+            if let Some(node) = node.filter(|_| has_drained) {
+                let patch = json!({ "metadata": { "annotations": { OVERRIDE: null } } });
+                cx.api.all::<Node>().patch(&node, patch).await?;
+            }
+            cx.metadata.set_departure(name, departure).await?;
+            tracing::info!(node = name, ?departure, "recorded the state of a node");
+        }
+        Step::Guard => {
+            if let Some(template) = &cx.config.guard_pod {
+                guard.complete(cx, name, template).await?;
+            }
+        }
+        Step::Unguard => guard.remove(cx).await?,
+        Step::Ask => return ask(cx, name, &guard, obstacle().await?).await,
+        Step::Allow => {
+            let recorded = cx.metadata.set_departure(name, Departure::Approved).await;
+            // The annotation must work in an outage too. It stays, so the approval follows.
+            if !facts.is_overridden {
+                recorded?;
+            }
+            guard.remove(cx).await?;
+            let note =
+                "The drain guard was overridden. Volumes may lose their last replica".to_owned();
+            if facts.stance.is_some() {
+                cx.events.send(
+                    node_reference(name),
+                    EventType::Warning,
+                    "DrainOverridden",
+                    note,
+                );
+            }
+        }
+    }
+    Ok(None)
+}
+
+async fn ask(
+    cx: &Context,
+    name: &str,
+    guard: &Guard,
+    obstacle: Option<String>,
+) -> anyhow::Result<Option<String>> {
+    if obstacle.is_some() {
+        return Ok(obstacle);
+    }
+    match cx.metadata.set_departure(name, Departure::Draining).await {
+        Ok(verdict) if verdict.departure() == Departure::Approved => {
+            guard.remove(cx).await?;
+            let note = "Every volume and the metadata can do without this node".to_owned();
+            cx.events.send(
+                node_reference(name),
+                EventType::Normal,
+                "DrainApproved",
+                note,
+            );
+            tracing::info!(node = name, "approved a drain");
+            Ok(None)
+        }
+        Ok(verdict) => Ok(Some(verdict.waits_for)),
+        Err(error) => Ok(Some(error.to_string())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DRAINING: Facts = Facts {
+        is_cordoned: Some(true),
+        is_overridden: false,
+        stance: Some(Stance::Approached),
+        needs_guard: true,
+        is_ours: true,
+        recorded: Some(Departure::Cordoned),
+    };
+
+    fn step(change: impl FnOnce(&mut Facts)) -> Step {
+        let mut facts = DRAINING;
+        change(&mut facts);
+        facts.step()
+    }
+
+    #[test]
+    fn a_cordon_asks_nothing_and_a_drain_loses_its_guard_only_once_approved() {
+        assert_eq!(step(|f| f.stance = Some(Stance::Standing)), Step::Rest);
+        assert_eq!(step(|_| ()), Step::Ask);
+        assert_eq!(step(|f| f.recorded = None), Step::Ask);
+        assert_eq!(
+            step(|f| f.recorded = Some(Departure::Approved)),
+            Step::Unguard
+        );
+        assert_eq!(
+            step(|f| (f.recorded, f.stance) = (Some(Departure::Approved), None)),
+            Step::Rest
+        );
+        assert_eq!(step(|f| (f.recorded, f.stance) = (None, None)), Step::Rest);
+        assert_eq!(step(|f| f.stance = None), Step::Guard);
+    }
+
+    #[test]
+    fn both_overrides_are_recorded_so_that_other_drains_count_them() {
+        assert_eq!(step(|f| f.is_overridden = true), Step::Allow);
+        assert_eq!(
+            step(|f| (f.is_overridden, f.recorded) = (true, None)),
+            Step::Allow
+        );
+        assert_eq!(step(|f| f.stance = Some(Stance::Overridden)), Step::Allow);
+    }
+
+    #[test]
+    fn a_node_that_returns_is_guarded_again_even_in_an_outage() {
+        let back = |recorded| {
+            step(|f| (f.is_cordoned, f.stance, f.recorded) = (Some(false), None, recorded))
+        };
+        assert_eq!(
+            back(Some(Departure::Approved)),
+            Step::Record(Departure::None)
+        );
+        assert_eq!(
+            back(Some(Departure::Deleted)),
+            Step::Record(Departure::None)
+        );
+        assert_eq!(back(Some(Departure::None)), Step::Guard);
+        assert_eq!(back(None), Step::Guard);
+    }
+
+    #[test]
+    fn only_a_former_kubernetes_node_counts_as_deleted() {
+        assert_eq!(
+            step(|f| f.is_cordoned = None),
+            Step::Record(Departure::Deleted)
+        );
+        assert_eq!(
+            step(|f| (f.is_cordoned, f.stance, f.is_ours) = (None, None, false)),
+            Step::Rest
+        );
+    }
+}

@@ -1,0 +1,115 @@
+//! What Helm cannot do for the release: upgrade its CRDs, and recover from a refused uninstall.
+
+use std::io::Write as _;
+
+use anyhow::Context as _;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use flate2::read::GzDecoder;
+use flate2::write::GzEncoder;
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use serde_json::{Value, json};
+
+use crate::context::{Context, annotation};
+use crate::reverts::job_has;
+
+const CRDS: [&str; 4] = [
+    include_str!("../../charts/ashlar/crds/storagenodes.yaml"),
+    include_str!("../../charts/ashlar/crds/storagepools.yaml"),
+    include_str!("../../charts/ashlar/crds/storagevolumes.yaml"),
+    include_str!("../../charts/ashlar/crds/volumereverts.yaml"),
+];
+/// Raise it in a CRD with every change. Releases share the CRDs, and the newest one's win.
+const REVISION: &str = "ashlar.io/revision";
+
+/// Creates the CRDs that are missing, and updates older ones.
+pub async fn install_crds(cx: &Context) -> anyhow::Result<()> {
+    let definitions = cx.api.all::<CustomResourceDefinition>();
+    for text in CRDS {
+        let wanted: Value = serde_saphyr::from_str(text)?;
+        let name = wanted["metadata"]["name"].as_str().unwrap_or_default();
+        let number = |text: Option<&str>| text.and_then(|text| text.parse::<u32>().ok());
+        let present = definitions.get(name).await?;
+        let present = present.and_then(|crd| number(annotation(&crd, REVISION)));
+        if present < number(wanted["metadata"]["annotations"][REVISION].as_str()) {
+            definitions.apply(name, "ashlar-operator", &wanted).await?;
+            tracing::info!(name, "installed a CRD");
+        }
+    }
+    Ok(())
+}
+
+/// Helm marks a release `uninstalling` before its pre-delete hook, and leaves it so if the hook
+/// refuses. Nothing was deleted, but upgrades fail from then on.
+pub async fn undo_refused_uninstall(cx: &Context) -> anyhow::Result<()> {
+    // Helm deletes the failed hook before it marks the release for another attempt.
+    let (jobs, hook) = (
+        cx.api.own::<Job>(),
+        format!("{}-pre-delete", cx.config.name),
+    );
+    let has_refused = async || {
+        anyhow::Ok(
+            jobs.get(&hook)
+                .await?
+                .is_some_and(|job| job_has(&job, "Failed")),
+        )
+    };
+    if !has_refused().await? {
+        return Ok(());
+    }
+    let secrets = cx.api.own::<Secret>();
+    let selector = format!("owner=helm,name={},status=uninstalling", cx.config.release);
+    for secret in secrets.with_labels(&selector).await? {
+        let record = secret.data.as_ref().and_then(|data| data.get("release"));
+        let record = deployed(&record.context("Helm's Secret has no release")?.0)?;
+        let patch = json!({
+            "metadata": { "labels": { "status": "deployed" } },
+            "data": { "release": STANDARD.encode(record) },
+        });
+        if has_refused().await? {
+            secrets.patch(&secret, patch).await?;
+            tracing::info!("the uninstall was refused; marked the Helm release as deployed again");
+        }
+    }
+    Ok(())
+}
+
+/// Helm's record of a release is JSON, compressed with gzip and encoded in base64.
+fn deployed(record: &[u8]) -> anyhow::Result<String> {
+    let compressed = STANDARD.decode(record)?;
+    let mut release: Value = serde_json::from_reader(GzDecoder::new(compressed.as_slice()))?;
+    let info = release.get_mut("info").and_then(Value::as_object_mut);
+    let info = info.context("Helm's record of the release has an unknown form")?;
+    info.insert("status".into(), "deployed".into());
+    info.insert(
+        "description".into(),
+        "Uninstall refused: volumes exist".into(),
+    );
+    info.remove("deleted");
+    let mut encoder = GzEncoder::new(Vec::new(), flate2::Compression::default());
+    encoder.write_all(release.to_string().as_bytes())?;
+    Ok(STANDARD.encode(encoder.finish()?))
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_crd_is_valid_yaml_with_a_revision() {
+        for text in CRDS {
+            let crd: Value = serde_saphyr::from_str(text).unwrap();
+            let crd: CustomResourceDefinition = serde_json::from_value(crd).unwrap();
+            annotation(&crd, REVISION).unwrap().parse::<u32>().unwrap();
+        }
+    }
+
+    #[test]
+    fn a_record_of_another_form_is_left_alone() {
+        assert!(deployed(b"not base64").is_err());
+        assert!(deployed(STANDARD.encode("{}").as_bytes()).is_err());
+    }
+}
