@@ -66,6 +66,9 @@ render own-certificates --set certificates.source=existing,backups.enabled=true,
     --set 'certificates.existingSecrets.metadata=a,certificates.existingSecrets.node=b,certificates.existingSecrets.client=c' \
     --set 'certificates.existingSecrets.controller=d,certificates.existingSecrets.admin=e' || fail "$(cat "$out/own-certificates.err")"
 render insecure --set certificates.enabled=false,metrics.enabled=false || fail "$(cat "$out/insecure.err")"
+for platform in "$chart"/platforms/*.yaml; do
+    render "platform-$(basename "$platform" .yaml)" --values "$platform" || fail "$platform"
+done
 ok "helm template, with default, full, IPv6 and the documents' values, and all sources of certificates"
 rm -rf "$out/reused"
 cp -r $chart "$out/reused"
@@ -85,7 +88,7 @@ if .ci/kubernetes-schemas.sh "$out/schemas"; then
         kubeconform -skip SnapshotMetadataService -strict -summary -schema-location "$out/schemas/{{ .ResourceKind }}{{ .KindSuffix }}.json" "$@"
     }
     conform "$out/default.yaml" "$out/full.yaml" "$out/full-ipv6.yaml" "$out/quick.yaml" "$out/oldest.yaml" \
-        "$out/own-certificates.yaml" "$out/insecure.yaml" "$out/reused.yaml" $chart/examples/*.yaml || fail "kubeconform"
+        "$out/own-certificates.yaml" "$out/insecure.yaml" "$out/reused.yaml" "$out"/platform-*.yaml $chart/examples/*.yaml || fail "kubeconform"
     ok "kubeconform -strict, custom resources included"
     sed 's/maxSurge/maxSurges/' "$out/default.yaml" >"$out/wrong.yaml"
     if conform "$out/wrong.yaml" >/dev/null; then fail "kubeconform accepts a misspelt field"; fi
@@ -127,6 +130,9 @@ refused "ioThreads" --set nbdClient.ioThreads=many
 refused "digest" --set image.node.digest=latest
 refused "cannot be stored on" --set storageClasses[0].name=x,storageClasses[0].default=true,storageClasses[0].parameters.pool=a
 refused "kubeletDir" --set csi.kubeletDir=var/lib/kubelet
+refused "network" --set storage.network=10.0.0.1
+refused "keepFreePercent" --set storage.hostDisk.keepFreePercent=5
+refused "snapshotSpaceLimit" --set storageClasses[0].name=x,storageClasses[0].parameters.snapshotSpaceLimit=much
 refused "port" --set metadata.port=70000
 # What the templates refuse.
 refused "initialMembers" --set metadata.members=1
@@ -138,6 +144,8 @@ refused "storage.dataTls needs certificates.enabled" --set storage.dataTls=true,
 refused "encryption.vault.address is needed" --set encryption.vault.audience=vault
 refused "encryption.vault.caCert is needed" --set encryption.vault.audience=vault,encryption.vault.address=https://vault:8200
 refused "needs Kubernetes 1.36" --set csi.preventPodSchedulingIfMissing=true --kube-version 1.35.0
+refused "excludes certificates.hostDirectory" --set certificates.perNode.enabled=true,certificates.hostDirectory=/etc/tls
+refused "caSecretName is needed" --set certificates.perNode.enabled=true,certificates.source=certManager,certificates.certManager.issuerRef.name=x
 refused "dnsPorts" --set 'networkPolicies.dnsPorts={0}'
 refused "needs metrics.enabled" --set metrics.enabled=false,metrics.serviceMonitor.enabled=true
 refused "prometheusRule.enabled needs metrics.enabled" --set metrics.enabled=false,metrics.prometheusRule.enabled=true

@@ -22,13 +22,13 @@ import yaml
 
 import chart_sidecars
 
-PROGRAMS = ["ashlar", "csi-driver", "metadata-raft", "nbd-client", "storage-daemon"]
+PROGRAMS = ["ashlar", "ashlar-operator", "csi-driver", "metadata-raft", "nbd-client", "storage-daemon"]
 # Subcommands that a program's own --help leaves out.
-BESIDE = {("csi-driver",): {"rotate-key", "share-server"}}
+BESIDE = {("csi-driver",): {"rotate-key", "share-server", "thaw-guard"}}
 FLAG = r"^ +(?:-\w, )?(--[a-z0-9-]+)"
 CHART = pathlib.Path("charts/ashlar")
 # Programs of the base image.
-BASE = {"/bin/chown"}
+BASE = {"/bin/sh"}
 # Of the container itself, and of the image.
 OWN_PATHS = ("/dev/termination-log", "/etc/ssl/certs/ca-certificates.crt")
 

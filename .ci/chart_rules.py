@@ -25,13 +25,15 @@ def check_rbac(document):
         words = rule["apiGroups"] + rule["resources"] + rule["verbs"]
         require("*" not in words, f"{name}: a wildcard")
         # The Secret of csi-addons has its Role's name, and is empty.
-        require("secrets" not in rule["resources"] or rule.get("resourceNames") == [name], f"{name}: may read secrets")
+        # The operator repairs Helm's record of the release, in its own namespace.
+        is_excused = rule.get("resourceNames") == [name] or (document["kind"], name) == ("Role", "ashlar-operator")
+        require("secrets" not in rule["resources"] or is_excused, f"{name}: may read secrets")
         require(not {"escalate", "bind", "impersonate"} & set(rule["verbs"]), f"{name}: may widen its own rights")
 
 
 def check_pod(name, kind, spec):
     tokens = spec.get("automountServiceAccountToken")
-    require(tokens is False or name.endswith("csi-controller"), f"{name}: has a token of the Kubernetes API")
+    require(tokens is False or name.endswith(("csi-controller", "operator")), f"{name}: has a token of the Kubernetes API")
     host_paths = {v["name"] for v in spec.get("volumes", []) if "hostPath" in v}
     for container in spec.get("initContainers", []) + spec["containers"]:
         where = f"{name}/{container['name']}"
@@ -47,17 +49,18 @@ def check_pod(name, kind, spec):
         if spec.get("hostNetwork"):
             require(not container.get("ports"), f"{where}: declares a port on the host's network")
     privileged = [c["name"] for c in spec["containers"] if c.get("securityContext", {}).get("privileged")]
-    allowed = {"storage-daemon", "nbd-client", "csi-driver", "share-server"}
+    allowed = {"storage-daemon", "nbd-client", "csi-driver", "share-server", "thaw-guard"}
     require(set(privileged) <= allowed, f"{name}: privileged {privileged}")
     require(not privileged or kind in ("DaemonSet", "Pod"), f"{name}: privileged, and no DaemonSet")
     for volume in spec.get("volumes", []):
         secret = volume.get("secret", {})
-        require(not secret.get("secretName", "").endswith("-ca"), f"{name}: gets the key that signs all certificates")
+        signs = secret.get("secretName", "").endswith("-ca")
+        require(not signs or name == "ashlar-operator", f"{name}: gets the key that signs all certificates")
         require(not secret or secret.get("defaultMode") == 0o440, f"{name}: everybody in the pod may read {volume['name']}")
     require(spec.get("priorityClassName") or kind == "Job", f"{name}: no priority class")
     # A user's own class, whatever its value, lets kubelet evict them, and refuse the next ones while the disk is full.
     critical = spec.get("priorityClassName") == "system-node-critical"
-    require(critical == (kind in ("DaemonSet", "StatefulSet")), f"{name}: the I/O of a node's pods may end before they do")
+    require(critical == (kind in ("DaemonSet", "StatefulSet", "Guard")), f"{name}: the I/O of a node's pods may end before they do")
 
 
 def check_nbd_client(document):
@@ -111,6 +114,11 @@ def check(path):
             nodes = next(d for d in documents if d["kind"] == "DaemonSet" and d["metadata"]["name"].endswith("-csi-node"))
             on_node = nodes["spec"]["template"]["spec"]["containers"][0]
             require(opening(pod["spec"]["containers"][0]) == opening(on_node), f"{name}: opens other encrypted volumes than csi-node")
+        if kind == "ConfigMap" and "config.json" in document["data"]:
+            config = json.loads(document["data"]["config.json"])
+            for role, spec in ("Guard", config["guardPod"]["spec"]), ("Job", config["revertJob"]["spec"]["template"]["spec"]):
+                check_pod(f"{name}/{role}", role, spec)
+                require(spec["serviceAccountName"] in accounts, f"{name}: no such account")
         if kind == "DaemonSet" and name.endswith("-nbd-client"):
             check_nbd_client(document)
         if kind == "DaemonSet" and "-storage-" in name:
@@ -128,9 +136,9 @@ def check(path):
             variables = {e["name"]: e.get("value") for e in member["env"]}
             probe = member["readinessProbe"].get("exec")
             require(not probe or f"--metadata=127.0.0.1:{port}" in probe["command"], "metadata: probes another port")
-            on_host = any(d["kind"] == "PersistentVolume" for d in documents)
+            on_host = not document["spec"]["volumeClaimTemplates"][0]["spec"].get("storageClassName")
             labelled = "seLinuxOptions" in document["spec"]["template"]["spec"]["securityContext"]
-            require(labelled == on_host, "metadata: needs SELinux options exactly when its data are on a host path")
+            require(labelled == on_host, "metadata: needs SELinux options exactly when its data may be on a host path")
             require(not any(v.startswith("AWS_") for v in variables), "metadata: has S3 credentials")
             require(all(m["name"] != "backups" for m in member["volumeMounts"]), "metadata: has backup keys")
             require(variables["ASHLAR_BACKUP_WORKER"] == "external", "metadata: runs backups")

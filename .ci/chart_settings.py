@@ -1,5 +1,6 @@
 """Checks that values take effect in the rendered chart. Usage: chart_settings.py CHART KUBERNETES_VERSION"""
 
+import json
 import subprocess
 import sys
 from typing import Any
@@ -54,6 +55,8 @@ def check_disks() -> None:
     storage = pod(release, "DaemonSet", "storage-default")
     selectors = ["--disk=/dev/a*", "--disk=/dev/b", "--exclude=/dev/a1"]
     expect("disk selectors", storage["initContainers"][0]["args"][-3:], selectors)
+    later = [a for a in storage["containers"][0]["args"] if a.startswith(("--discover=", "--exclude="))]
+    expect("disks that appear later", later, [s.replace("--disk=", "--discover=") for s in selectors])
     expect("resync wait", "--resync-wait=7200" in storage["containers"][0]["args"], True)
 
 
@@ -92,7 +95,7 @@ def check_memory() -> None:
 
 def check_accounts() -> None:
     names = {"nbdClient": "nbd-client", "csiNode": "csi-node", "csiController": "csi-controller"}
-    names |= {name: name for name in ("metadata", "storage", "hooks", "backup")}
+    names |= {name: name for name in ("metadata", "storage", "hooks", "backup", "operator")}
     release = render(*(f"serviceAccounts.{key}.annotations.role={key}" for key in names))
     for key, name in names.items():
         expect(name, release["ServiceAccount", f"ashlar-{name}"]["metadata"].get("annotations"), {"role": key})
@@ -139,7 +142,7 @@ def check_pod_failover() -> None:
 def check_shares() -> None:
     expect("RWX by default", ("ConfigMap", "ashlar-share-server") in render(), True)
     expect("role without RWX", ("Role", "ashlar-shares") in render("csi.shares.enabled=false"), False)
-    driver, _, probe = pod(render("csi.node.healthPort=9999"), "DaemonSet", "csi-node")["containers"]
+    driver, _, probe, _ = pod(render("csi.node.healthPort=9999"), "DaemonSet", "csi-node")["containers"]
     expect("probed port", driver["livenessProbe"]["httpGet"]["port"], 9999)
     expect("served port", "--health-port=9999" in probe["args"], True)
 
@@ -165,9 +168,50 @@ def check_backups() -> None:
     expect("own account", pod(release, "Deployment", "backup")["serviceAccountName"], "ashlar-backup")
 
 
+def operator(*settings: str, upgrade: bool = False) -> Object:
+    config: Object = json.loads(render(*settings, upgrade=upgrade)["ConfigMap", "ashlar-operator"]["data"]["config.json"])
+    return config
+
+
+def check_operator() -> None:
+    # Argo CD renders these existing setups as installs. None may get disk files.
+    group = "storage.groups[0].name=default,storage.groups[0].nodeSelector"
+    for setting in "storage.disks={/dev/a}", f"{group}.disks=nvme", "storage.hostDisk.enabled=false":
+        expect(f"disk files with {setting}", "hostDisk" in operator(setting), False)
+    forced = ("storage.disks={/dev/a}", "storage.hostDisk.enabled=true", "storage.hostDisk.directory=/mnt/x")
+    disk = operator(*forced)["hostDisk"]
+    expect("forced disk files", (disk["always"], disk["path"]), (True, "/mnt/x/host-disk"))
+    mounts = pod(render(*forced), "DaemonSet", "storage-default")["containers"][0]["volumeMounts"]
+    expect("their directory", "/mnt/x" in [m["mountPath"] for m in mounts], True)
+    expect("pool", [operator(*s)["pool"]["values"]["replicas"] for s in ((), ("pool.replicas=2",))], [None, 2])
+    expect("guard", "guardPod" in operator("operator.drainGuard=false"), False)
+
+    tls = "certificates.enabled=true"
+    for settings, upgrade, is_on in [
+        ((), False, True),
+        ((), True, False),
+        (("certificates.source=certManager",), False, False),
+        (("certificates.hostDirectory=/etc/ashlar",), False, False),
+        (("certificates.source=certManager", "certificates.perNode.enabled=true"), True, True),
+    ]:
+        actual = "nodeCertificates" in operator(tls, *settings, upgrade=upgrade)
+        expect(f"node certificates with {settings}, upgrade {upgrade}", actual, is_on)
+
+
+def check_node_flags() -> None:
+    def arguments(name: str, *settings: str, upgrade: bool = False) -> list[str]:
+        found: list[str] = pod(render(*settings, upgrade=upgrade), "DaemonSet", name)["containers"][0]["args"]
+        return found
+
+    for upgrade in False, True:
+        expect(f"trim, upgrade {upgrade}", "--trim-interval=86400" in arguments("csi-node", upgrade=upgrade), not upgrade)
+    expect("data network", "--data-network=10.1.0.0/16" in arguments("storage-default", "storage.network=10.1.0.0/16"), True)
+    expect("share network", "--share-network=bond1" in arguments("nbd-client", "storage.network=bond1"), True)
+
+
 for check in (
     check_pod_failover, check_shares, check_hooks, check_disks, check_accounts, check_network_policies,
-    check_scheduling, check_backups, check_threads, check_memory,
+    check_scheduling, check_backups, check_threads, check_memory, check_operator, check_node_flags,
 ):
     check()
 for problem in problems:

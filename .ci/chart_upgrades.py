@@ -16,7 +16,7 @@ import yaml
 CHART, VERSION, RENDERED = sys.argv[1:]
 GROUPS = {
     "/api/v1": {"configmaps": "ConfigMap", "secrets": "Secret", "services": "Service"},
-    "/apis/apps/v1": {"daemonsets": "DaemonSet", "deployments": "Deployment"},
+    "/apis/apps/v1": {"daemonsets": "DaemonSet", "deployments": "Deployment", "statefulsets": "StatefulSet"},
 }
 SCRIPTS = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "ashlar-scripts"}, "data": {"storage.sh": "exit 0\n"}}
 SHARE = {"metadata": {"name": "ashlar-share-a", "labels": {"csi.ashlar.io/share": "csi.ashlar.io"}}}
@@ -28,6 +28,8 @@ WITHOUT_SHARES = [
     ("storage.groups[0].name=a,storage.groups[0].nodeSelector.zone=a", "--cascade=orphan"),
     ("nbdClient.stateDir=/data/nbd", "nbdClient.stateDir cannot change"),
     ("storage.dataDir=/data/daemon", "storage.dataDir cannot change"),
+    ("metadata.members=5", ""),
+    ("metadata.members=5,metadata.initialMembers=5", "initialMembers cannot change"),
     ("fullnameOverride=stone", "fullnameOverride"),
 ]
 WITH_SHARES = [
@@ -60,6 +62,9 @@ class Api(http.server.BaseHTTPRequestHandler):
         elif path.endswith("/deployments/ashlar-csi-controller"):
             template = {"spec": {"containers": [{"args": controller_arguments}, {"name": "sidecar"}]}}
             code, answer = 200, {"apiVersion": "apps/v1", "kind": "Deployment", "spec": {"template": template}}
+        elif path.endswith(("/statefulsets/ashlar-metadata", "/daemonsets/ashlar-csi-node", "/configmaps/ashlar-operator")):
+            documents = (d for d in yaml.safe_load_all(pathlib.Path(RENDERED).read_text()) if d)
+            code, answer = 200, next(d for d in documents if path.endswith(f"/{d['kind'].lower()}s/{d['metadata']['name']}"))
         elif plural in objects:
             group, kind = next((g, kinds[plural]) for g, kinds in GROUPS.items() if plural in kinds)
             version = group.removeprefix("/apis/").removeprefix("/api/")
@@ -78,9 +83,9 @@ class Api(http.server.BaseHTTPRequestHandler):
 
 def upgrade(server, setting):
     command = ["helm", "template", "ashlar", CHART, "--namespace", "ashlar-system", "--kube-version", VERSION, "--is-upgrade"]
-    command += ["--dry-run=server", f"--kube-apiserver=http://127.0.0.1:{server.server_port}", "--set", setting]
+    command += ["--dry-run=server", f"--kube-apiserver=http://127.0.0.1:{server.server_port}", "--set"]
     # Keys take time to make.
-    command += ["--set", "certificates.enabled=false"]
+    command += [f"certificates.enabled=false,{setting}"]
     environment = {**os.environ, "KUBECONFIG": os.devnull}
     return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
 
@@ -101,6 +106,11 @@ def main():
         print("WRONG an upgrade deletes the scripts that the pods of an older release run")
         problems += 1
     objects["services"] = []
+    kept = upgrade(server, "certificates.enabled=true").stdout
+    for sign in "--trim-interval=", "name: first-certificate":
+        if sign not in kept:
+            print(f"WRONG an upgrade drops what the install turned on: {sign}")
+            problems += 1
     for was_on, value, is_on in (False, "auto", False), (True, "auto", True), (False, "true", True), (True, "false", False):
         controller_arguments[:] = ["--pod-failover"] if was_on else []
         done = upgrade(server, f"csi.podFailover.enabled={value}")

@@ -1,4 +1,6 @@
 # Alerts, as a template that takes thresholds from the values. See docs/reference/metrics.md.
+{{- /* The claim of an alert's volume, such as " (shop/db)", if it has one. */}}
+{{- $claim := printf "{{ with printf `ashlar_metadata_volume_claim{namespace='%s',volume='%%s'}` $labels.volume | query }} ({{ . | first | label `claim` }}){{ end }}" .Release.Namespace }}
 groups:
   - name: ashlar
     rules:
@@ -101,6 +103,8 @@ groups:
       - alert: AshlarCertificateExpires
         expr: >-
           min by (pod) (ashlar_certificate_remaining_seconds{namespace="{{ .Release.Namespace }}"}) < 14 * 24 * 3600
+          unless 2 * min by (pod) (ashlar_certificate_remaining_seconds{namespace="{{ .Release.Namespace }}"})
+          > min by (pod) (ashlar_certificate_lifetime_seconds{namespace="{{ .Release.Namespace }}"})
         for: 1h
         labels: { severity: warning }
         annotations:
@@ -308,7 +312,7 @@ groups:
         annotations:
           runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarVolumeStalled.md"
           summary: >-
-            I/O of volume {{ "{{" }} $labels.volume {{ "}}" }} on {{ "{{" }} $labels.instance_node {{ "}}" }} is stalled
+            I/O of volume {{ "{{" }} $labels.volume {{ "}}" }}{{ $claim }} on {{ "{{" }} $labels.instance_node {{ "}}" }} is stalled
           description: >-
             Requests are in flight and none completes. Check the replicas, metadata quorum and the network.
       # A dead nbd-client exports no stall metric. Other alerts cover the loss of a whole node.
@@ -332,7 +336,7 @@ groups:
         annotations:
           runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarVolumeErrors.md"
           summary: >-
-            Volume {{ "{{" }} $labels.volume {{ "}}" }} on {{ "{{" }} $labels.instance_node {{ "}}" }} returns I/O errors
+            Volume {{ "{{" }} $labels.volume {{ "}}" }}{{ $claim }} on {{ "{{" }} $labels.instance_node {{ "}}" }} returns I/O errors
           description: >-
             Usually its disks are full, or a block is corrupt on all replicas.
       - alert: AshlarHighLatency
@@ -343,7 +347,7 @@ groups:
         annotations:
           runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarHighLatency.md"
           summary: >-
-            Volume {{ "{{" }} $labels.volume {{ "}}" }} has high {{ "{{" }} $labels.operation {{ "}}" }} latency
+            Volume {{ "{{" }} $labels.volume {{ "}}" }}{{ $claim }} has high {{ "{{" }} $labels.operation {{ "}}" }} latency
           description: >-
             The p99 latency exceeds the threshold. Check QoS limits, disk load and rebuilds.
       - alert: AshlarBadBlocks

@@ -26,7 +26,7 @@ image:
   pullPolicy: IfNotPresent
   # Names of pull Secrets in the release namespace.
   pullSecrets: []
-  # Image with metadata-raft, storage-daemon and `ashlar`.
+  # Image with metadata-raft, storage-daemon, the operator and `ashlar`.
   daemons:
     # Repository within the registry.
     repository: ashlar
@@ -64,18 +64,47 @@ certificates:
   # For source `existing`: a Secret per role, with ca.crt, tls.crt and tls.key. Without `backup`, the backup worker uses
   # the admin certificate. `mirror` is needed only for mirroring.
   existingSecrets: { metadata: "", node: "", client: "", controller: "", admin: "", backup: "", mirror: "" }
-  # Host directory with per-node certificates in `node/` and `client/`, from `ashlar certs issue`. If empty, all nodes
-  # share a certificate, and a compromised node can impersonate the others.
+  # A short-lived certificate for each node, which the operator signs. Without these or `hostDirectory`, all nodes share
+  # a certificate, and a compromised node can impersonate the others.
+  perNode:
+    # `true`, `false` or `auto`, which is on for a new install with source `helm`, and unchanged by an upgrade.
+    enabled: auto
+    # Lifetime. A node renews after a seventh of it, so the operator may be down for the rest.
+    validityHours: 168
+    # Host directory below which each node keeps its keys.
+    directory: /var/lib/ashlar/tls
+    # Secret with `ca.crt` and `ca.key`, if the chart does not create the CA.
+    caSecretName: ""
+  # Host directory with per-node certificates in `node/` and `client/` that you issue with `ashlar certs issue`.
   hostDirectory: ""
+
+# The operator: drain guards, moves of metadata members, custom resources and node certificates. Volume I/O does not
+# depend on it. See docs/operations/nodes-and-disks.md.
+operator:
+  # Make a drain wait until every volume and the metadata can do without the node.
+  drainGuard: true
+  # Resource requests and limits.
+  resources:
+    requests:
+      cpu: 10m
+      memory: 64Mi
+  # Node selector. That of `csi.controller` if empty.
+  nodeSelector: {}
+  # Affinity. That of `csi.controller` if empty.
+  affinity: {}
+  # Tolerations. Those of `csi.controller` if empty.
+  tolerations: []
+  # Pod annotations.
+  podAnnotations: {}
 
 # The Raft cluster that tracks volumes, replicas and attachments. It handles no user data.
 metadata:
   # 1, 3 or 5. Raising it adds members. An upgrade or rollback that lowers it is rejected.
   members: 3
-  # Member count at install. Never change it afterwards.
+  # Member count at install. An upgrade that changes it is rejected.
   initialMembers: 3
-  # New ids of members that lost their data, such as `{ "3": 6 }`. Use ids from 6 up that no member ever had. See
-  # docs/operations/metadata-members.md.
+  # Ids that were given to replaced members by hand, such as `{ "3": 6 }`. Keep existing entries. A member that loses its
+  # data needs no new one. See docs/operations/metadata-members.md.
   newIds: {}
   # Time a node may be offline before its replicas are replaced, and storage daemons take over rebuilds of its attached
   # volumes.
@@ -91,6 +120,14 @@ metadata:
   # After the loss of all members, wait for `ashlar metadata recover` or `restore`. Has no effect on an initialized
   # cluster. See docs/recovery/metadata-recovery.md.
   recover: false
+  # Backups of the metadata, in `backups/` on each member's volume. See docs/recovery/metadata-recovery.md.
+  backups:
+    # Write the backups.
+    enabled: true
+    # Interval between backups. Unchanged metadata is not written again.
+    intervalSeconds: 3600
+    # Number of backups that each member keeps.
+    keep: 24
   # gRPC and Raft port.
   port: 7101
   # Read-only web dashboard, for an admin certificate or a token. `ashlar dashboard` works without it.
@@ -107,13 +144,15 @@ metadata:
     type: pvc
     # Size of each member's volume.
     size: 4Gi
-    # A class that does not depend on Ashlar. The cluster default if empty.
+    # A class that does not depend on Ashlar. The cluster default if empty. Without a default class, the operator
+    # gives each member a directory below `hostPath.path`.
     storageClassName: ""
-    # Settings for type `hostPath`.
+    # Members in host directories.
     hostPath:
       # Directory on each node.
       path: /var/lib/ashlar/metadata
-      # One `kubernetes.io/hostname` per member, in member order. Members stay pinned to their nodes.
+      # For type `hostPath`: the `kubernetes.io/hostname` on which each member starts, in member order. Leave it as it
+      # is when members move.
       nodes: []
   # Resource requests and limits.
   resources:
@@ -124,7 +163,7 @@ metadata:
       memory: 1Gi
   # Node selector.
   nodeSelector: {}
-  # Replaces the default anti-affinity of one member per node.
+  # Replaces the default anti-affinity, which prefers one member per node.
   affinity: {}
   # Tolerations.
   tolerations: []
@@ -137,6 +176,9 @@ storage:
   adminPort: 7201
   # Data port of a node's first disk. Further disks use the following ports.
   dataPort: 7301
+  # The network for volume data, as a CIDR or an interface name. The nodes' own addresses if empty. See
+  # docs/install/requirements.md.
+  network: ""
   # Encrypt data connections. Requires certificates. See docs/operations/certificates.md.
   dataTls: false
   # Host directory with the node's identity and disk list. Cannot change after install.
@@ -157,11 +199,22 @@ storage:
   # Disk paths or globs for groups without their own list, such as `/dev/disk/by-id/nvme-SAMSUNG_MZQL2*`. Every blank
   # match is formatted, so name the model: a broad glob also matches new volumes of other storage drivers. Globs never
   # select partitions. Disks in use, or with data in the first or last MiB, are skipped, and the `disks` init container
-  # logs why. If empty, use `ashlar disk add`.
+  # logs why. A disk that appears later is used within two minutes. If empty, see `hostDisk`, or use `ashlar disk add`.
   disks: []
   # Paths or globs never to use. Excluding a disk excludes its partitions.
   exclude: []
-  # Host directories that hold file-backed disks, for tests.
+  # A disk file for each node without a disk. The operator labels untainted nodes `ashlar.io/storage=true`, unless they
+  # have that label with another value. See docs/install/kubernetes.md.
+  hostDisk:
+    # `true`, `false` or `auto`, which is on unless `disks`, `groups`, node labels or existing disks show another setup.
+    enabled: auto
+    # Host directory of the file. `dataDir` if empty.
+    directory: ""
+    # Upper limit of a new file's size. It takes at most half of the space that is free beyond `keepFreePercent`.
+    maxSize: 100Gi
+    # Share of the file system that must stay free. The kubelet evicts pods below 10 to 15 %.
+    keepFreePercent: 25
+  # Further host directories that hold disk files.
   extraHostPaths: []
   # Node groups, one DaemonSet each. A node must match at most one. A group's `disks` and `exclude` (even if empty),
   # `tolerations`, `sizing` and `resources` override those of `storage`. Its `labels` feed failure domains and pool
@@ -196,12 +249,13 @@ storage:
 
 # The initial pool.
 pool:
-  # Create the pool after an install or upgrade, unless it exists.
+  # Create the pool after an install or upgrade, unless it exists, and apply later changes of these values to it.
   create: true
   # Pool name.
   name: main
-  # Default replica count of its volumes.
-  replicas: 3
+  # Default replica count of new volumes. `auto` is 3, or the number of storage nodes while there are fewer, and adds
+  # replicas to existing volumes as nodes join.
+  replicas: auto
   # What two replicas of a volume never share: `disk`, `node` or `zone`.
   failureDomain: node
 
@@ -211,6 +265,8 @@ nbdClient:
   stateDir: /var/lib/ashlar/nbd
   # Host directory of the sockets for the CSI driver and for the node's own disks.
   runDir: /run/ashlar
+  # Host directory of the kernel modules. Empty where pods cannot load modules.
+  modulesDirectory: /lib/modules
   # Worker threads, over which volumes are spread. `auto` follows the limits, or the node's CPUs and memory.
   threads: auto
   # Extra threads per worker for socket I/O under load. `auto` follows the CPU limit, or the node's CPUs.
@@ -250,6 +306,12 @@ csi:
     # `true`, `false` or `auto`, which is on for a new install and unchanged by an upgrade. Render-only tools (Argo CD)
     # always look like a new install, so set it explicitly there.
     enabled: auto
+  # Recurring trim of mounted file systems. Encrypted volumes also need `encryption.discard` in their class.
+  trim:
+    # `true`, `false` or `auto`, which is on for a new install and unchanged by an upgrade.
+    enabled: auto
+    # Interval between trims of a file system.
+    intervalSeconds: 86400
   # RWX file systems, with one NFS server pod per volume. See docs/volumes/rwx.md.
   shares:
     # Support RWX file systems. This lets the controller create pods in the release namespace.
@@ -545,14 +607,21 @@ serviceAccounts:
   csiNode: { annotations: {} }
   # For the CSI controller.
   csiController: { annotations: {} }
-  # For the hook Jobs.
+  # For the operator.
+  operator: { annotations: {} }
+  # For the hook Jobs and the drain guards.
   hooks: { annotations: {} }
   # For the backup pod. Unless `create` or `annotations` is set, it uses the metadata ServiceAccount, so that a workload
   # identity bound to that name keeps working.
   backup: { create: false, annotations: {} }
 
-# SELinux context of unprivileged containers with host paths: the CSI node sidecars, and metadata with `hostPath`
-# persistence. Nodes without SELinux ignore it. `null` uses the runtime default.
+# OpenShift and OKD. See docs/install/platforms.md.
+openshift:
+  # Let the release's ServiceAccounts use the `privileged` security context constraint.
+  enabled: false
+
+# SELinux context of unprivileged containers with host paths: the sidecars on nodes, and metadata without a named
+# class. Nodes without SELinux ignore it. `null` uses the runtime default.
 seLinuxOptions:
   # SELinux type.
   type: spc_t
@@ -566,8 +635,8 @@ priorityClasses:
   # Class of metadata and the per-node pods, which other pods' I/O depends on. With the default, the kubelet never
   # evicts them, admits them under disk or memory pressure, and stops them last at shutdown.
   node: system-node-critical
-  # Class of the CSI controller, the backup pod and RWX servers. Avoid `system-*` classes: RWX servers must stop before
-  # nbd-client.
+  # Class of the CSI controller, the operator, the backup pod and RWX servers. Avoid `system-*` classes: RWX servers must
+  # stop before nbd-client.
   controller: ""
 
 # NetworkPolicies for the pods that do not use the host network.

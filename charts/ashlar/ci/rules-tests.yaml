@@ -141,3 +141,26 @@ tests:
         eval_time: 80m
         exp_samples:
           - { value: 9.85, labels: '{namespace="ashlar-system",operation="provision"}' }
+  # A node certificate is short-lived, and alerts only once renewal is overdue. Alerts name a volume's claim.
+  - interval: 1m
+    input_series:
+      - { series: 'ashlar_certificate_lifetime_seconds{namespace="ashlar-system",pod="s1"}', values: 604800x149 }
+      - { series: 'ashlar_certificate_remaining_seconds{namespace="ashlar-system",pod="s1"}', values: 520000x69 300000x79 }
+      - { series: 'ashlar_volume_errors_total{namespace="ashlar-system",instance_node="n1",volume="v"}', values: 0+1x149 }
+      - { series: 'ashlar_metadata_volume_claim{namespace="ashlar-system",volume="v",claim="shop/db"}', values: 1x149 }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="AshlarCertificateExpires"}) or vector(0)
+        eval_time: 65m
+        exp_samples: [{ value: 0, labels: "{}" }]
+      - expr: count(ALERTS{alertname="AshlarCertificateExpires",alertstate="firing"})
+        eval_time: 145m
+        exp_samples: [{ value: 1, labels: "{}" }]
+    alert_rule_test:
+      - alertname: AshlarVolumeErrors
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: critical, instance_node: n1, volume: v }
+            exp_annotations:
+              runbook_url: docs/runbooks/AshlarVolumeErrors.md
+              summary: Volume v (shop/db) on n1 returns I/O errors
+              description: Usually its disks are full, or a block is corrupt on all replicas.

@@ -141,7 +141,7 @@ securityContext:
     type: RuntimeDefault
 {{- end -}}
 
-{{/* What a sidecar of the CSI node service runs with. The sockets are root's. */}}
+{{/* What a sidecar of a node's pods runs with. Their sockets and directories are root's. */}}
 {{- define "ashlar.nodeSidecar" -}}
 securityContext:
   runAsUser: 0
@@ -264,10 +264,10 @@ seLinuxOptions:
 {{- $c := $root.Values.certificates -}}
 {{- if $c.enabled }}
 - name: tls
-  {{- if and $c.hostDirectory (has $role (list "node" "client")) }}
+  {{- with include "ashlar.tlsDirectory" . }}
   hostPath:
-    path: {{ $c.hostDirectory }}/{{ $role }}
-    type: Directory
+    path: {{ . }}
+    type: {{ empty $c.hostDirectory | ternary "DirectoryOrCreate" "Directory" }}
   {{- else }}
   secret:
     {{- if eq $c.source "existing" }}
@@ -294,4 +294,47 @@ seLinuxOptions:
 {{- define "ashlar.backupAccount" -}}
 {{- $own := dig "backup" dict (.Values.serviceAccounts | default dict) -}}
 {{- if or $own.create $own.annotations }}backup{{ else }}metadata{{ end -}}
+{{- end -}}
+
+{{/* The credentials of backup repositories: .Values.backups */}}
+{{- define "ashlar.env.repository" -}}
+{{- if $.secretName }}
+{{- range $variable := list "AWS_ENDPOINT_URL" "AWS_REGION" "AWS_ACCESS_KEY_ID" "AWS_SECRET_ACCESS_KEY" "AWS_SESSION_TOKEN" "AWS_ENDPOINT_URL_STS" "HTTPS_PROXY" "HTTP_PROXY" "NO_PROXY" }}
+- name: {{ $variable }}
+  valueFrom:
+    secretKeyRef:
+      name: {{ $.secretName }}
+      key: {{ $variable }}
+      optional: true
+{{- end }}
+# Trust the image's CAs and those in the Secret. Either variable alone would replace the image's.
+- name: SSL_CERT_FILE
+  value: /etc/ssl/certs/ca-certificates.crt
+- name: SSL_CERT_DIR
+  value: /etc/ashlar/backup
+{{- end }}
+{{- end -}}
+
+{{/* The ServiceAccounts, with their keys in `serviceAccounts`, as JSON. */}}
+{{- define "ashlar.accounts" -}}
+{{- $keys := dict "metadata" "metadata" "storage" "storage" "nbd-client" "nbdClient" "csi-node" "csiNode" "csi-controller" "csiController" "hooks" "hooks" "operator" "operator" }}
+{{- if eq (include "ashlar.backupAccount" .) "backup" }}{{ $_ := set $keys "backup" "backup" }}{{ end }}
+{{- if (.Values.mirroring).enabled }}{{ $_ := set $keys "mirror" "mirror" }}{{ end }}
+{{- toJson $keys }}
+{{- end -}}
+
+{{/* "true" if the members' data may lie in a host directory. The operator gives one to a claim without a class. */}}
+{{- define "ashlar.metadataOnHost" -}}
+{{- with .Values.metadata.persistence }}{{ if or (eq .type "hostPath") (not .storageClassName) }}true{{ end }}{{ end }}
+{{- end -}}
+
+{{/* The seconds between trims, or empty. With `auto`, an upgrade trims only if the running node service does. */}}
+{{- define "ashlar.trimInterval" -}}
+{{- $enabled := toString (dig "trim" "enabled" "auto" .Values.csi) }}
+{{- $isOn := or (eq $enabled "true") (and (eq $enabled "auto") .Release.IsInstall) }}
+{{- if and (eq $enabled "auto") (not $isOn) }}
+{{- $running := lookup "apps/v1" "DaemonSet" .Release.Namespace (printf "%s-csi-node" (include "ashlar.fullname" .)) }}
+{{- $isOn = dig "spec" "template" "spec" "containers" list $running | toJson | contains "--trim-interval=" }}
+{{- end }}
+{{- if $isOn }}{{ int64 (dig "trim" "intervalSeconds" 86400 .Values.csi) }}{{ end }}
 {{- end -}}

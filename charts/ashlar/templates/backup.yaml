@@ -90,21 +90,7 @@ spec:
             - name: ASHLAR_BACKUP_REPOSITORY
               value: {{ . | quote }}
             {{- end }}
-            {{- if $b.secretName }}
-            {{- range $variable := list "AWS_ENDPOINT_URL" "AWS_REGION" "AWS_ACCESS_KEY_ID" "AWS_SECRET_ACCESS_KEY" "AWS_SESSION_TOKEN" "AWS_ENDPOINT_URL_STS" "HTTPS_PROXY" "HTTP_PROXY" "NO_PROXY" }}
-            - name: {{ $variable }}
-              valueFrom:
-                secretKeyRef:
-                  name: {{ $b.secretName }}
-                  key: {{ $variable }}
-                  optional: true
-            {{- end }}
-            # Trust the image's CAs and those in the Secret. Either variable alone would replace the image's.
-            - name: SSL_CERT_FILE
-              value: /etc/ssl/certs/ca-certificates.crt
-            - name: SSL_CERT_DIR
-              value: /etc/ashlar/backup
-            {{- end }}
+            {{- include "ashlar.env.repository" $b | nindent 12 }}
           volumeMounts:
             - name: tmp
               mountPath: /tmp

@@ -1,5 +1,6 @@
 {{- $name := include "ashlar.fullname" . }}
 {{- $c := .Values.certificates }}
+{{- $perNode := include "ashlar.perNode" . }}
 {{- $roles := list "metadata" "node" "client" "controller" "admin" }}
 {{- if .Values.backups.enabled }}{{ $roles = append $roles "backup" }}{{ end }}
 {{- if (.Values.mirroring).enabled }}{{ $roles = append $roles "mirror" }}{{ end }}
@@ -11,7 +12,8 @@
 {{- else }}
 {{- $ca = genCA "Ashlar certificate authority" (int $c.validityDays) }}
 {{- end }}
-# Signs the others; no pod gets it. What is there stays at an upgrade: delete a secret to have it made anew.
+# Signs the others; only the operator gets it, for per-node certificates.
+# What is there stays at an upgrade: delete a secret to have it made anew.
 apiVersion: v1
 kind: Secret
 metadata:
@@ -26,6 +28,8 @@ data:
 {{- range $role := $roles }}
 {{- $secret := printf "%s-tls-%s" $name $role }}
 {{- $there := lookup "v1" "Secret" $.Release.Namespace $secret }}
+{{- /* Pods that have yet to be replaced may still mount a shared certificate. */}}
+{{- if or $there (not (and $perNode (has $role (list "node" "client")))) }}
 ---
 apiVersion: v1
 kind: Secret
@@ -46,6 +50,7 @@ data:
   tls.crt: {{ b64enc $own.Cert }}
   tls.key: {{ b64enc $own.Key }}
   {{- end }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- if and $c.enabled (eq $c.source "certManager") }}

@@ -43,11 +43,16 @@ spec:
       {{- /* A driver that registers on a node without nbd-client would attract pods that cannot mount. */}}
       {{- $nodes := dict "nodeSelector" (include "ashlar.driverNodes" . | fromJson) "affinity" ($c.node.affinity | default .Values.nbdClient.affinity) "tolerations" $c.node.tolerations }}
       {{- include "ashlar.scheduling" $nodes | nindent 6 }}
+      {{- if include "ashlar.perNode" . }}
+      initContainers:
+        {{- include "ashlar.certificateAgent" (list . "node" "first-certificate") | nindent 8 }}
+      {{- end }}
       containers:
         - name: csi-driver
           image: {{ include "ashlar.image" (list . "node") }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: [/usr/local/bin/csi-driver]
+          terminationMessagePolicy: FallbackToLogsOnError
           args:
             - --mode=node
             - --endpoint=unix:///csi/csi.sock
@@ -55,6 +60,10 @@ spec:
             - --node=$(NODE_NAME)
             - --nbd-socket={{ .Values.nbdClient.runDir }}/nbd.sock
             - --max-volumes-per-node={{ $c.maxVolumesPerNode }}
+            - --freeze-dir=/csi/frozen
+            {{- with include "ashlar.trimInterval" . }}
+            - --trim-interval={{ . }}
+            {{- end }}
             - --topology-label=topology.kubernetes.io/zone=$(ZONE)
             {{- if .Values.metrics.enabled }}
             - --metrics={{ include "ashlar.any" . }}:{{ .Values.metrics.ports.csi }}
@@ -135,6 +144,23 @@ spec:
           volumeMounts:
             - name: plugin
               mountPath: /csi
+        # Thaws the file systems that a crashed or stuck driver has frozen for a snapshot.
+        - name: thaw-guard
+          image: {{ include "ashlar.image" (list . "node") }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          command: [/usr/local/bin/csi-driver, thaw-guard, --freeze-dir=/csi/frozen]
+          securityContext:
+            privileged: true
+            runAsUser: 0
+            readOnlyRootFilesystem: true
+          resources:
+            requests: { cpu: 1m, memory: 16Mi }
+          volumeMounts:
+            - name: plugin
+              mountPath: /csi
+            - name: kubelet
+              mountPath: {{ $c.kubeletDir }}
+              mountPropagation: HostToContainer
         {{- if (.Values.csiAddons).enabled }}
         {{- include "ashlar.addonsSidecar" . | nindent 8 }}
           {{- include "ashlar.nodeSidecar" . | nindent 10 }}
@@ -146,16 +172,8 @@ spec:
               readOnly: true
         {{- end }}
       volumes:
-        {{- if (.Values.csiAddons).enabled }}
-        # Not automounted, because only the csi-addons sidecar needs it.
-        - name: api-token
-          projected:
-            defaultMode: 0400
-            sources:
-              - serviceAccountToken:
-                  path: token
-              - configMap:
-                  name: kube-root-ca.crt
+        {{- if or (.Values.csiAddons).enabled (include "ashlar.perNode" .) }}
+        {{- include "ashlar.tokenVolume" . | nindent 8 }}
         {{- end }}
         - name: plugin
           hostPath:

@@ -4,7 +4,8 @@
 {{- with .Values.pool }}
 {{- if .create }}
 {{- /* The leader creates the first pool only after every member has started; the timeout covers that wait. */}}
-{{- $args := list "--timeout=600" "pool" "create" .name "--if-not-exists" (printf "--replicas=%d" (int .replicas)) (printf "--failure-domain=%s" .failureDomain) }}
+{{- /* `auto` starts at 3, and the operator adjusts it. */}}
+{{- $args := list "--timeout=600" "pool" "create" .name "--if-not-exists" (printf "--replicas=%d" (int .replicas | default 3)) (printf "--failure-domain=%s" .failureDomain) }}
 {{- $hooks = append $hooks (dict "name" "post-install" "events" "post-install,post-upgrade" "args" $args) }}
 {{- end }}
 {{- end }}

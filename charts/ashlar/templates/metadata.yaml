@@ -68,17 +68,20 @@ spec:
       securityContext:
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
-        {{- if eq $m.persistence.type "hostPath" }}
+        {{- if include "ashlar.metadataOnHost" . }}
         {{- include "ashlar.seLinux" . | nindent 8 }}
         {{- end }}
       {{- if not $m.affinity }}
       affinity:
         podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels:
-                  {{- include "ashlar.selector" (list . "metadata") | nindent 18 }}
+          # Members share a node only while there are too few. The operator spreads them afterwards.
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels:
+                    {{- include "ashlar.selector" (list . "metadata") | nindent 20 }}
       {{- end }}
       topologySpreadConstraints:
         - maxSkew: 1
@@ -88,13 +91,13 @@ spec:
             matchLabels:
               {{- include "ashlar.selector" (list . "metadata") | nindent 14 }}
       {{- include "ashlar.scheduling" $m | nindent 6 }}
-      {{- if eq $m.persistence.type "hostPath" }}
+      {{- if include "ashlar.metadataOnHost" . }}
       initContainers:
-        # fsGroup does not apply to host paths.
+        # fsGroup does not apply to host paths. A volume of the default class may refuse the change, and needs none.
         - name: own-directory
           image: {{ include "ashlar.image" (list . "daemons") }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          command: [/bin/chown, "65532:65532", /var/lib/ashlar/metadata]
+          command: [/bin/sh, -c, "chown 65532:65532 /var/lib/ashlar/metadata || true"]
           securityContext:
             runAsUser: 0
             allowPrivilegeEscalation: false
@@ -119,6 +122,12 @@ spec:
             - --data=/var/lib/ashlar/metadata/raft
             - --bootstrap={{ include "ashlar.bootstrap" . }}
             - --peers={{ include "ashlar.members" . }}
+            - --replace-lost
+            {{- if dig "backups" "enabled" true $m }}
+            - --backup-dir=/var/lib/ashlar/metadata/backups
+            - --backup-interval={{ int64 (dig "backups" "intervalSeconds" 3600 $m) }}
+            - --backup-keep={{ int64 (dig "backups" "keep" 24 $m) }}
+            {{- end }}
             {{- range $old, $new := $m.newIds }}
             - --new-id={{ $old }}={{ int64 $new }}
             {{- end }}
@@ -236,7 +245,7 @@ spec:
 {{- if eq $m.persistence.type "hostPath" }}
 {{- range $i, $node := $m.persistence.hostPath.nodes }}
 ---
-# Member {{ add1 $i }} lives on the node {{ $node }} for good: on another one its directory would be empty.
+# Member {{ add1 $i }} starts on the node {{ $node }}. When it moves, the operator creates another volume.
 apiVersion: v1
 kind: PersistentVolume
 metadata:

@@ -1,5 +1,6 @@
 {{- $name := include "ashlar.fullname" . }}
 {{- $n := .Values.nbdClient }}
+{{- $modules := dig "modulesDirectory" "/lib/modules" $n }}
 # Its own pod: the CSI driver can be upgraded without it, and it takes its devices over from its predecessor.
 apiVersion: apps/v1
 kind: DaemonSet
@@ -25,10 +26,11 @@ spec:
       labels:
         {{- include "ashlar.labels" . | nindent 8 }}
         app.kubernetes.io/component: nbd-client
-      {{- with $n.podAnnotations }}
       annotations:
+        kubectl.kubernetes.io/default-container: nbd-client
+        {{- with $n.podAnnotations }}
         {{- toYaml . | nindent 8 }}
-      {{- end }}
+        {{- end }}
     spec:
       serviceAccountName: {{ $name }}-nbd-client
       automountServiceAccountToken: false
@@ -37,13 +39,36 @@ spec:
       # Older kernels show their NBD netlink family to the first network namespace only.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
+      # ublk on Linux 6.16 and 6.17 compares the pid that its server states with the host's.
+      hostPID: true
       terminationGracePeriodSeconds: 30
       {{- include "ashlar.scheduling" $n | nindent 6 }}
+      initContainers:
+        # The operator copies the report to the StorageNode.
+        - name: check
+          image: {{ include "ashlar.image" (list . "node") }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          command: [/usr/local/bin/nbd-client, check, --report=/dev/termination-log]
+          securityContext: &clientSecurity
+            # Block devices, kernel modules, generic netlink.
+            privileged: true
+            runAsUser: 0
+            readOnlyRootFilesystem: true
+          resources:
+            requests: { cpu: 10m, memory: 32Mi }
+          {{- if $modules }}
+          volumeMounts:
+            - name: modules
+              mountPath: /lib/modules
+              readOnly: true
+          {{- end }}
+        {{- include "ashlar.certificateAgent" (list . "node" "first-certificate") | nindent 8 }}
       containers:
         - name: nbd-client
           image: {{ include "ashlar.image" (list . "node") }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: [/usr/local/bin/nbd-client, node]
+          terminationMessagePolicy: FallbackToLogsOnError
           args:
             - --node=$(NODE_NAME)
             {{- with include "ashlar.sizeFlag" (list "--threads" $n.threads) }}
@@ -54,6 +79,10 @@ spec:
             {{- end }}
             - --local-sockets={{ include "ashlar.localSockets" . }}
             - --share-ip=$(POD_IP)
+            {{- with .Values.storage.network }}
+            - --share-network={{ . }}
+            {{- end }}
+            - --supervisor-socket=/run/kubelet/kubelet.sock
             - --state-dir={{ $n.stateDir }}
             - --socket={{ $n.runDir }}/nbd.sock
             - --standby
@@ -62,11 +91,7 @@ spec:
             - --metrics={{ include "ashlar.own" . }}:{{ .Values.metrics.ports.nbdClient }}
             - --metrics-fallback={{ include "ashlar.own" . }}:{{ .Values.metrics.ports.nbdClientNext }}
             {{- end }}
-          securityContext:
-            # Block devices, kernel modules, generic netlink.
-            privileged: true
-            runAsUser: 0
-            readOnlyRootFilesystem: true
+          securityContext: *clientSecurity
           env:
             {{- include "ashlar.env.pod" . | nindent 12 }}
             {{- include "ashlar.env.metadata" . | nindent 12 }}
@@ -89,8 +114,13 @@ spec:
           volumeMounts:
             - name: dev
               mountPath: /dev
+            {{- if $modules }}
             - name: modules
               mountPath: /lib/modules
+              readOnly: true
+            {{- end }}
+            - name: kubelet
+              mountPath: /run/kubelet
               readOnly: true
             - name: state
               mountPath: {{ $n.stateDir }}
@@ -99,14 +129,25 @@ spec:
             - name: pod
               mountPath: /run/ashlar-pod
             {{- include "ashlar.tlsMount" . | nindent 12 }}
+        {{- include "ashlar.certificateAgent" (list . "node" "certificate") | nindent 8 }}
       volumes:
+        {{- if include "ashlar.perNode" . }}
+        {{- include "ashlar.tokenVolume" . | nindent 8 }}
+        {{- end }}
         - name: dev
           hostPath:
             path: /dev
             type: Directory
+        {{- with $modules }}
         - name: modules
           hostPath:
-            path: /lib/modules
+            path: {{ . }}
+        {{- end }}
+        # Only to tell a shutdown of the node from the end of this pod.
+        - name: kubelet
+          hostPath:
+            path: {{ .Values.csi.kubeletDir }}/pod-resources
+            type: DirectoryOrCreate
         - name: state
           hostPath:
             path: {{ $n.stateDir }}

@@ -1,6 +1,6 @@
 {{- if .Values.networkPolicies.enabled }}
 {{- $name := include "ashlar.fullname" . }}
-{{- $any := list "csi-node" "csi-controller" "hook" }}
+{{- $any := list "csi-node" "csi-controller" "hook" "operator" }}
 {{- if .Values.csi.shares.enabled }}{{ $any = append $any "share-server" }}{{ end }}
 # Pods with the host's network (storage-daemon, nbd-client) are beyond NetworkPolicies: a firewall of the nodes
 # must guard their ports. They reach metadata from the nodes' addresses.
@@ -65,7 +65,7 @@ spec:
               {{- include "ashlar.selector" (list $ "csi-controller") | nindent 14 }}
       ports:
         - port: 2050
-    {{- else if $.Values.metrics.enabled }}
+    {{- else if and $.Values.metrics.enabled (ne $component "operator") }}
     - from:
         {{- toYaml $.Values.networkPolicies.metricsFrom | nindent 8 }}
       ports:
@@ -76,7 +76,7 @@ spec:
     - ports:
         - port: 50051
     {{- end }}
-    {{- if and (ne $component "share-server") ($.Values.csiAddons).enabled }}
+    {{- if and (hasPrefix "csi-" $component) ($.Values.csiAddons).enabled }}
     # The csi-addons controller, which also shows a token.
     - ports:
         - port: {{ include "ashlar.addonsPort" $ }}
@@ -107,7 +107,7 @@ spec:
     - ports:
         - port: {{ $.Values.encryption.vault.port }}
     {{- end }}
-    {{- if or (eq $component "csi-controller") (and (eq $component "csi-node") ($.Values.csiAddons).enabled) }}
+    {{- if or (has $component (list "csi-controller" "operator")) (and (eq $component "csi-node") (or ($.Values.csiAddons).enabled (include "ashlar.perNode" $))) }}
     # The Kubernetes API, whose address differs from cluster to cluster.
     - ports:
         {{- range $.Values.networkPolicies.apiServerPorts | default (list 443 6443) }}
@@ -122,8 +122,8 @@ spec:
         - port: 2050
     {{- end }}
     {{- end }}
-    {{- if or (eq $component "hook") (and (eq $component "csi-controller") $.Values.snapshotMetadata.enabled) }}
-    # What `ashlar`, and the driver for lists of blocks, ask the storage daemons for.
+    {{- if or (has $component (list "hook" "operator")) (and (eq $component "csi-controller") $.Values.snapshotMetadata.enabled) }}
+    # What `ashlar`, the operator, and the driver for lists of blocks, ask the storage daemons for.
     - to:
         {{- range $.Values.networkPolicies.nodeCIDRs }}
         - ipBlock:

@@ -1,7 +1,4 @@
-{{- $keys := dict "metadata" "metadata" "storage" "storage" "nbd-client" "nbdClient" "csi-node" "csiNode" "csi-controller" "csiController" "hooks" "hooks" }}
-{{- if eq (include "ashlar.backupAccount" .) "backup" }}{{ $_ := set $keys "backup" "backup" }}{{ end }}
-{{- if (.Values.mirroring).enabled }}{{ $_ := set $keys "mirror" "mirror" }}{{ end }}
-{{- range $component, $key := $keys }}
+{{- range $component, $key := include "ashlar.accounts" . | fromJson }}
 ---
 apiVersion: v1
 kind: ServiceAccount

@@ -1,5 +1,9 @@
 {{- $name := include "ashlar.fullname" . }}
 {{- $s := .Values.storage }}
+{{- $hostPaths := $s.extraHostPaths | default list }}
+{{- with include "ashlar.hostDiskDirectory" . }}
+{{- if and (ne . $s.dataDir) (not (has . $hostPaths)) }}{{ $hostPaths = append $hostPaths . }}{{ end }}
+{{- end }}
 {{- range $group := $s.groups }}
 {{- $disks := ternary $group.disks $s.disks (hasKey $group "disks") }}
 {{- $exclude := ternary $group.exclude $s.exclude (hasKey $group "exclude") }}
@@ -64,6 +68,7 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
       initContainers:
+        {{- include "ashlar.certificateAgent" (list $ "daemons" "first-certificate") | nindent 8 }}
         - name: disks
           image: {{ include "ashlar.image" (list $ "daemons") }}
           imagePullPolicy: {{ $.Values.image.pullPolicy }}
@@ -98,7 +103,7 @@ spec:
             - name: pod
               mountPath: /run/ashlar-pod
             {{- include "ashlar.tlsMount" $ | nindent 12 }}
-            {{- range $i, $path := $s.extraHostPaths }}
+            {{- range $i, $path := $hostPaths }}
             - name: extra-{{ $i }}
               mountPath: {{ $path }}
             {{- end }}
@@ -107,6 +112,7 @@ spec:
           image: {{ include "ashlar.image" (list $ "daemons") }}
           imagePullPolicy: {{ $.Values.image.pullPolicy }}
           command: [/usr/local/bin/storage-daemon, serve]
+          terminationMessagePolicy: FallbackToLogsOnError
           args:
             - --node-name=$(NODE_NAME)
             - --data-dir={{ $s.dataDir }}
@@ -116,6 +122,15 @@ spec:
             - --resync-wait={{ int64 $s.resyncWaitSeconds }}
             - --admin-listen={{ include "ashlar.own" $ }}:{{ $s.adminPort }}
             - --data-listen={{ include "ashlar.own" $ }}:{{ $s.dataPort }}
+            {{- with $s.network }}
+            - --data-network={{ . }}
+            {{- end }}
+            {{- range $disks }}
+            - {{ printf "--discover=%s" . | quote }}
+            {{- end }}
+            {{- range empty $disks | ternary list $exclude }}
+            - {{ printf "--exclude=%s" . | quote }}
+            {{- end }}
             - --local-sockets={{ include "ashlar.localSockets" $ }}
             {{- with include "ashlar.sizeFlag" (list "--cache-mib" $s.cacheMiBPerDisk) }}
             {{ . }}
@@ -159,7 +174,11 @@ spec:
           resources:
             {{- include "ashlar.storageResources" (list $s $group) | nindent 12 }}
           volumeMounts: *storageMounts
+        {{- include "ashlar.certificateAgent" (list $ "daemons" "certificate") | nindent 8 }}
       volumes:
+        {{- if include "ashlar.perNode" $ }}
+        {{- include "ashlar.tokenVolume" $ | nindent 8 }}
+        {{- end }}
         - name: dev
           hostPath:
             path: /dev
@@ -177,7 +196,7 @@ spec:
             medium: Memory
             sizeLimit: 4Mi
         {{- include "ashlar.tlsVolume" (list $ "node") | nindent 8 }}
-        {{- range $i, $path := $s.extraHostPaths }}
+        {{- range $i, $path := $hostPaths }}
         - name: extra-{{ $i }}
           hostPath:
             path: {{ $path }}

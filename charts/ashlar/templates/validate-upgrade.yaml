@@ -37,3 +37,11 @@
 {{- end }}
 {{- end }}
 {{- end }}
+{{- $members := lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-metadata" $full) }}
+{{- range dig "spec" "template" "spec" "containers" list $members }}
+{{- range .args }}
+{{- if and (hasPrefix "--bootstrap=" .) (ne (len (splitList "," .)) (int $.Values.metadata.initialMembers)) }}
+{{- fail (printf "metadata.initialMembers cannot change: the cluster began with %d. To add members, raise metadata.members alone" (len (splitList "," .))) }}
+{{- end }}
+{{- end }}
+{{- end }}

@@ -84,3 +84,16 @@
 {{- fail (printf "metrics.%s.enabled needs metrics.enabled" .) }}
 {{- end }}
 {{- end }}
+{{- $c := .Values.certificates }}
+{{- if eq (toString (dig "perNode" "enabled" "auto" $c)) "true" }}
+{{- if or (not $c.enabled) $c.hostDirectory }}
+{{- fail "certificates.perNode.enabled needs certificates.enabled, and excludes certificates.hostDirectory" }}
+{{- end }}
+{{- $isOwnCa := or (eq $c.source "existing") (and (eq $c.source "certManager") $c.certManager.issuerRef.name) }}
+{{- if and $isOwnCa (not $c.perNode.caSecretName) }}
+{{- fail "certificates.perNode.caSecretName is needed with your own CA: a secret with ca.crt and ca.key" }}
+{{- end }}
+{{- end }}
+{{- if and (eq (toString (dig "hostDisk" "enabled" "auto" .Values.storage)) "true") (not .Values.storage.groups) }}
+{{- fail "storage.hostDisk.enabled needs a group in storage.groups" }}
+{{- end }}

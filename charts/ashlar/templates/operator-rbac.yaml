@@ -1,0 +1,155 @@
+{{- $name := include "ashlar.fullname" . }}
+{{- $perNode := include "ashlar.perNode" . }}
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $name }}-operator
+  labels:
+    {{- include "ashlar.labels" . | nindent 4 }}
+rules:
+  # It labels nodes for disk files, and removes the annotation that overrides a drain guard.
+  - apiGroups: [""]
+    resources: [nodes]
+    verbs: [get, list, watch, patch]
+  # The users of each volume.
+  - apiGroups: [""]
+    resources: [pods, persistentvolumeclaims]
+    verbs: [get, list, watch]
+  # The volumes of metadata members.
+  - apiGroups: [""]
+    resources: [persistentvolumes]
+    verbs: [get, list, watch, create, patch, delete]
+  - apiGroups: [storage.k8s.io]
+    resources: [storageclasses]
+    verbs: [list]
+  - apiGroups: [events.k8s.io]
+    resources: [events]
+    verbs: [create, patch]
+  - apiGroups: [snapshot.storage.k8s.io]
+    resources: [volumesnapshots, volumesnapshotcontents]
+    verbs: [get]
+  - apiGroups: [ashlar.io]
+    resources: [volumereverts]
+    verbs: [get, list, watch]
+  - apiGroups: [ashlar.io]
+    resources: [volumereverts/status]
+    verbs: [patch]
+  # Helm installs CRDs, but never upgrades them.
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    resourceNames: [storagenodes.ashlar.io, storagepools.ashlar.io, storagevolumes.ashlar.io, volumereverts.ashlar.io]
+    verbs: [get, create, patch]
+  {{- if $perNode }}
+  - apiGroups: [certificates.k8s.io]
+    resources: [certificatesigningrequests]
+    verbs: [list, watch]
+  - apiGroups: [certificates.k8s.io]
+    resources: [certificatesigningrequests/approval, certificatesigningrequests/status]
+    verbs: [update, patch]
+  - apiGroups: [certificates.k8s.io]
+    resources: [signers]
+    resourceNames: [{{ include "ashlar.signer" . }}]
+    verbs: [approve, sign]
+  {{- end }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: {{ $name }}-operator
+  namespace: {{ .Release.Namespace }}
+  labels:
+    {{- include "ashlar.labels" . | nindent 4 }}
+rules:
+  # Drain guards, and members that move.
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [create, delete]
+  - apiGroups: [""]
+    resources: [pods/eviction]
+    verbs: [create]
+  - apiGroups: [""]
+    resources: [persistentvolumeclaims]
+    verbs: [delete]
+  - apiGroups: [policy]
+    resources: [poddisruptionbudgets]
+    verbs: [get, list, watch, create, delete]
+  - apiGroups: [batch]
+    resources: [jobs]
+    verbs: [get, list, watch, create, delete]
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [{{ $name }}-operator]
+    verbs: [get]
+  # Helm's record of the release, after a refused uninstall. Its name changes with each revision.
+  - apiGroups: [""]
+    resources: [secrets]
+    verbs: [list, patch]
+  - apiGroups: [ashlar.io]
+    resources: [storagenodes, storagepools, storagevolumes]
+    verbs: [get, list, watch, create, patch, delete]
+  - apiGroups: [ashlar.io]
+    resources: [storagenodes/status, storagepools/status, storagevolumes/status]
+    verbs: [patch]
+{{- range $kind := list "ClusterRole" "Role" }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: {{ $kind }}Binding
+metadata:
+  name: {{ $name }}-operator
+  {{- if eq $kind "Role" }}
+  namespace: {{ $.Release.Namespace }}
+  {{- end }}
+  labels:
+    {{- include "ashlar.labels" $ | nindent 4 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: {{ $kind }}
+  name: {{ $name }}-operator
+subjects:
+  - kind: ServiceAccount
+    name: {{ $name }}-operator
+    namespace: {{ $.Release.Namespace }}
+{{- end }}
+---
+# Whoever may edit a namespace's claims may revert them.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $name }}-revert
+  labels:
+    {{- include "ashlar.labels" . | nindent 4 }}
+    rbac.authorization.k8s.io/aggregate-to-edit: "true"
+rules:
+  - apiGroups: [ashlar.io]
+    resources: [volumereverts]
+    verbs: [get, list, watch, create, patch, delete]
+{{- if $perNode }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $name }}-node-certificate
+  labels:
+    {{- include "ashlar.labels" . | nindent 4 }}
+rules:
+  - apiGroups: [certificates.k8s.io]
+    resources: [certificatesigningrequests]
+    verbs: [create, get]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $name }}-node-certificate
+  labels:
+    {{- include "ashlar.labels" . | nindent 4 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: {{ $name }}-node-certificate
+subjects:
+  {{- range list "storage" "nbd-client" "csi-node" }}
+  - kind: ServiceAccount
+    name: {{ $name }}-{{ . }}
+    namespace: {{ $.Release.Namespace }}
+  {{- end }}
+{{- end }}
