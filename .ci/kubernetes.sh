@@ -93,7 +93,8 @@ print(value)' $chart/values.yaml "$@"
         cat "$controller/rbac-snapshot-controller.yaml"
         echo ---
         sed -e "s/snapshot-controller:v.*/snapshot-controller:$release/" -e 's/replicas: 2/replicas: 1/' \
-            -e 's|^\( *\)serviceAccountName:.*|&\n\1nodeName: node-3|' \
+            -e 's|^\( *\)serviceAccountName:.*|&\n\1nodeSelector: { test.ashlar.io/kind: control }|' \
+            -e 's|^\( *\)serviceAccountName:.*|&\n\1tolerations: [{ key: test.ashlar.io/kind, operator: Exists }]|' \
             -e 's/^\( *\)- "--leader-election=true"/&\n\1- "--feature-gates=CSIVolumeGroupSnapshot=true"/' "$controller/setup-snapshot-controller.yaml"
         for kind in servicemonitors prometheusrules; do
             echo ---

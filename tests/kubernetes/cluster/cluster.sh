@@ -68,6 +68,8 @@ kill $importer
 wait $importer
 mkdir -p var/lib/disks var/lib/kubelet var/log var/tmp var/usr var/work
 ln -s /run var/run
+# dropbear offers RSA even without such a key, and Go's SSH client then picks it.
+dropbearkey -t rsa -f var/ssh.key >/dev/null
 
 until kubectl get --raw /readyz >/dev/null 2>&1; do sleep 0.5; done
 run kube-controller-manager kube-controller-manager --kubeconfig="$KUBECONFIG" --secure-port=0 --leader-elect=false \
@@ -92,21 +94,8 @@ for node in 4 5; do
     ip link set "tap$node" master br0 up
     setsid --fork sh "$here/worker-boot.sh" "$tools" "$directory" "$node"
 done
-for node in 1 2 3; do
-    # Layers never change, so nodes share their files. Each needs its own databases.
-    cp -a --link var "node-$node"
-    (cd var && find . -maxdepth 4 -name '*.db' -exec cp --remove-destination {} "../node-$node/{}" ';')
-    mkdir "root-$node"
-    truncate -s $disk_size "node-$node/lib/disks/one"
-    run "node-$node" unshare --net --mount --uts --ipc --pid --fork --kill-child --propagation private \
-        sh "$here/node.sh" "$tools" "$directory" "$node" control
-    machine=$!
-    # It has a network of its own a moment after it began.
-    while [ "$(readlink "/proc/$machine/ns/net")" = "$(readlink /proc/self/ns/net)" ]; do sleep 0.1; done
-    ip link add "node$node" type veth peer name eth0 netns "$machine"
-    ip link set "node$node" master br0 up
-done
-for node in 1 2 3 4 5; do ip route add "10.244.$node.0/24" via "10.77.0.10$node"; done
+for node in 1 2 3; do sh "$here/control-boot.sh" "$tools" "$directory" "$node"; done
+for node in $(seq 9); do ip route add "10.244.$node.0/24" via "10.77.0.10$node"; done
 touch booting
 ready() {
     [ "$(kubectl get nodes 2>/dev/null | grep -c ' Ready ')" = 5 ]

@@ -1,6 +1,7 @@
 #!/bin/sh
 # PID 1 of a node: builds a root from the host's /usr, and starts containerd, kube-proxy, kubelet and an SSH server.
 # Usage: node.sh TOOLS DIRECTORY NUMBER control|worker
+# LABEL in the environment is a label that it registers with.
 # DIRECTORY/node-NUMBER becomes its /var. A control node runs in namespaces, a worker on user-mode Linux.
 set -eu
 tools=$1
@@ -144,8 +145,6 @@ echo 1 >/proc/sys/net/ipv4/ip_forward
 echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables
 PATH=$tools/bin:$tools/debian/usr/bin:$tools/debian/usr/sbin:/usr/sbin:/usr/bin
 export PATH
-# dropbear offers RSA even without such a key, and Go's SSH client then picks it.
-[ -s /var/ssh.key ] || dropbearkey -t rsa -f /var/ssh.key >/dev/null
 dropbear -s -r /var/ssh.key -p "10.77.0.10$number:22"
 containerd >>/var/log/containerd.log 2>&1 &
 kube-proxy --kubeconfig=/etc/kubeconfig --hostname-override="$name" --proxy-mode=$proxy_mode --cluster-cidr=10.244.0.0/16 \
@@ -154,7 +153,7 @@ until ctr version >/dev/null 2>&1; do sleep 0.2; done
 # The loop restarts a kubelet that came up before containerd had recovered its state.
 cat >/etc/kubelet.sh <<END
 until "$tools/bin/kubelet" --config=/etc/kubelet.yaml --kubeconfig=/etc/kubeconfig --hostname-override=$name \\
-    --node-ip=10.77.0.10$number --node-labels=test.ashlar.io/kind=$kind; do sleep 1; done
+    --node-ip=10.77.0.10$number --node-labels=test.ashlar.io/kind=$kind${LABEL:+,$LABEL}; do sleep 1; done
 END
 systemctl start kubelet
 wait

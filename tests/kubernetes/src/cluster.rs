@@ -13,7 +13,7 @@ use crate::process::{Background, run, wait_until};
 /// The directory of this crate.
 pub const SOURCE: &str = env!("CARGO_MANIFEST_DIR");
 
-/// A node by its number. Nodes 1 to 3 share the host's kernel; the workers have their own.
+/// A node by its number. The workers 4 and 5 have their own kernels. The others share the host's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Node(pub u8);
 
@@ -122,10 +122,51 @@ impl Cluster {
         run(ssh.arg(format!("10.77.0.10{}", node.0)).arg(script))
     }
 
-    /// Cuts a worker's power. Its memory, with the page cache, is lost.
-    pub fn power_off(&self, worker: Node) {
-        let pid = std::fs::read_to_string(self.path(&format!("{worker}.pid"))).unwrap();
+    /// Cuts a node's power. A worker loses its page cache too.
+    pub fn power_off(&self, node: Node) {
+        let pid = std::fs::read_to_string(self.path(&format!("{node}.pid"))).unwrap();
         run(self.inside().args(["kill", "-KILL", pid.trim()]));
+    }
+
+    /// Erases a control node that is off, with its disk.
+    pub fn erase(&self, node: Node) {
+        // Its processes may still be exiting.
+        let state = self.path(&node.to_string());
+        wait_until("the node to be erased", || {
+            std::fs::remove_dir_all(&state).ok()
+        });
+    }
+
+    /// Boots a control node of the storage pool, and waits until its kubelet has reported.
+    pub fn boot_storage_node(&self, node: Node) {
+        let (kubectl, lease) = (
+            self.kubectl(),
+            format!("lease/{node} --namespace=kube-node-lease"),
+        );
+        let renewed = || kubectl.get(&lease)["spec"]["renewTime"].take();
+        let before = renewed();
+        let mut command = self.inside();
+        command
+            .arg("sh")
+            .arg(format!("{SOURCE}/cluster/control-boot.sh"));
+        command
+            .arg(self.tools.join("kubernetes"))
+            .arg(&self.directory);
+        run(command.args([&node.0.to_string(), "ashlar.io/storage=true"]));
+        wait_until("the node's kubelet", || {
+            let now = renewed();
+            (now != before && !now.is_null()).then_some(())
+        });
+        kubectl.finish(&format!("wait node/{node} --for=condition=Ready"));
+    }
+
+    /// Limits the traffic to a control node, such as `10mbit`, until its next boot or `None`.
+    pub fn limit_link(&self, node: Node, rate: Option<&str>) {
+        let queue = rate.map_or("pfifo".to_owned(), |rate| {
+            format!("tbf rate {rate} burst 256k latency 50ms")
+        });
+        let line = format!("qdisc replace dev node{} root {queue}", node.0);
+        run(self.tool("tc").args(line.split_whitespace()));
     }
 
     /// Boots a worker again, and waits until it is Ready.

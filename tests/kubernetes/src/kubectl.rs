@@ -71,6 +71,14 @@ impl Kubectl<'_> {
         run(self.command(&format!("exec {pod} -- sh -ec")).arg(script))
     }
 
+    /// Waits for an event about an object, and returns its message.
+    pub fn wait_event(self, object: &str, reason: &str) -> String {
+        let events =
+            format!("events --field-selector=involvedObject.name={object},reason={reason}");
+        let event = wait_until(&events, || self.items(&events).pop());
+        text(&event["message"]).to_owned()
+    }
+
     /// Waits until the field at a JSON pointer has a value.
     pub fn wait_for(self, object: &str, field: &str, value: impl Into<Value>) {
         let value = value.into();

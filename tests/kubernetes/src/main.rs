@@ -53,15 +53,16 @@ enum Command {
 
 fn main() {
     let arguments = Arguments::parse();
-    let cluster = Cluster::open(&arguments.tools, &arguments.programs, &arguments.directory);
-    match arguments.command {
+    let open = || Cluster::open(&arguments.tools, &arguments.programs, &arguments.directory);
+    match &arguments.command {
         Command::Up => {
+            let cluster = open();
             println!("Run kubectl as: {:?}", cluster.tool("kubectl"));
             loop {
                 std::thread::park();
             }
         }
-        Command::Test { scenarios } => scenarios::run(&cluster, &scenarios),
-        Command::Conformance { focus, skip } => conformance::run(&cluster, &focus, skip.as_deref()),
+        Command::Test { scenarios } => scenarios::run(open, scenarios),
+        Command::Conformance { focus, skip } => conformance::run(&open(), focus, skip.as_deref()),
     }
 }

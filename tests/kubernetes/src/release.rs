@@ -5,7 +5,7 @@ use std::process::Command;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, Node, SOURCE};
-use crate::kubectl::{Kubectl, list};
+use crate::kubectl::{Kubectl, list, text};
 use crate::process::{run, wait_until};
 
 const NAMESPACE: &str = "ashlar-system";
@@ -17,13 +17,19 @@ pub struct Release<'a> {
 }
 
 impl<'a> Release<'a> {
-    /// Installs the chart with disks on `storage`, unless the cluster has a release.
-    pub fn install(cluster: &'a Cluster, storage: &[Node], settings: &[&str]) -> Self {
+    /// The release, which need not be installed.
+    pub fn new(cluster: &'a Cluster) -> Self {
         let system = Kubectl {
             cluster,
             namespace: NAMESPACE,
         };
-        let release = Self { cluster, system };
+        Self { cluster, system }
+    }
+
+    /// Installs the chart with disks on `storage`, unless the cluster has a release.
+    pub fn install(cluster: &'a Cluster, storage: &[Node], settings: &[&str]) -> Self {
+        let release = Self::new(cluster);
+        let system = release.system;
         if !system.get(&format!("namespace/{NAMESPACE}")).is_null() {
             return release;
         }
@@ -31,11 +37,7 @@ impl<'a> Release<'a> {
         for node in storage {
             system.run(&format!("label node {node} ashlar.io/storage=true"));
         }
-        system.run(&format!("create namespace {NAMESPACE}"));
-        let level = "pod-security.kubernetes.io/enforce=privileged";
-        system.run(&format!("label namespace {NAMESPACE} {level}"));
-        let values = format!("--values={SOURCE}/values.yaml");
-        release.deploy("install", &values, settings);
+        release.install_with(&format!("--values={SOURCE}/values.yaml"), settings);
         assert!(release.ashlar("pool list").contains("main"));
         for pod in system.items("pods") {
             for container in list(&pod["status"]["containerStatuses"]) {
@@ -47,6 +49,15 @@ impl<'a> Release<'a> {
         let stderr = command.output().unwrap().stderr;
         assert_eq!(String::from_utf8_lossy(&stderr), "");
         release
+    }
+
+    /// Creates the namespace, and runs `helm install` with an argument that gives values.
+    pub fn install_with(&self, values: &str, settings: &[&str]) {
+        self.system.run(&format!("create namespace {NAMESPACE}"));
+        let level = "pod-security.kubernetes.io/enforce=privileged";
+        self.system
+            .run(&format!("label namespace {NAMESPACE} {level}"));
+        self.deploy("install", values, settings);
     }
 
     pub fn upgrade(&self, settings: &[&str]) {
@@ -87,6 +98,44 @@ impl<'a> Release<'a> {
     pub fn ashlar(&self, line: &str) -> String {
         self.system
             .run(&format!("exec ashlar-metadata-1 -- ashlar {line}"))
+    }
+
+    /// The CLI's JSON output, from the first member that responds.
+    pub fn query(&self, line: &str) -> Value {
+        let ask = |member| {
+            let line =
+                format!("exec ashlar-metadata-{member} -- ashlar --timeout=5 --output=json {line}");
+            serde_json::from_slice(&self.system.command(&line).output().unwrap().stdout).ok()
+        };
+        wait_until(line, || (1..=3).find_map(ask))
+    }
+
+    /// Waits until a StorageNode's condition has a reason, and returns its message.
+    pub fn wait_condition(&self, node: Node, condition: &str, reason: &str) -> String {
+        wait_until(&format!("{condition} of {node} to be {reason}"), || {
+            let resource = self.system.get(&format!("storagenode/{node}"));
+            let mut all = list(&resource["status"]["conditions"]).iter();
+            let found = all.find(|c| c["type"] == condition && c["reason"] == reason)?;
+            Some(text(&found["message"]).to_owned())
+        })
+    }
+
+    /// The nodes of the metadata members, sorted.
+    pub fn member_nodes(&self) -> Vec<String> {
+        let node = |pod: &Value| text(&pod["spec"]["nodeName"]).to_owned();
+        let mut nodes: Vec<_> = self.pods("metadata").iter().map(node).collect();
+        nodes.sort();
+        nodes
+    }
+
+    /// The space that replicas use on all disks.
+    pub fn used_mib(&self) -> u64 {
+        let disks = self.query("disk list");
+        list(&disks)
+            .iter()
+            .filter_map(|disk| disk["used_bytes"].as_u64())
+            .sum::<u64>()
+            >> 20
     }
 
     pub fn volume_count(&self) -> usize {

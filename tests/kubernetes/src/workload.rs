@@ -1,6 +1,7 @@
 //! Claims, pods, and the reports of `ashlar-writer`.
 
-use std::time::Duration;
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 
@@ -62,6 +63,28 @@ pub fn mount(kubectl: Kubectl<'_>, claim: &Value) {
     kubectl.apply(&pod);
 }
 
+/// Takes a VolumeSnapshot of a claim.
+pub fn snapshot(kubectl: Kubectl<'_>, name: &str, claim: &str) {
+    kubectl.apply(&json!({
+        "apiVersion": "snapshot.storage.k8s.io/v1",
+        "kind": "VolumeSnapshot",
+        "metadata": { "name": name },
+        "spec": { "volumeSnapshotClassName": "ashlar", "source": { "persistentVolumeClaimName": claim } },
+    }));
+    kubectl.wait_for(
+        &format!("volumesnapshot/{name}"),
+        "/status/readyToUse",
+        true,
+    );
+}
+
+/// A claim with the contents of a VolumeSnapshot.
+pub fn restored(name: &str, snapshot: &str) -> Value {
+    let mut claim = claim(name, "ashlar", "ReadWriteOnce");
+    claim["spec"]["dataSource"] = json!({ "apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": snapshot });
+    claim
+}
+
 /// Restricts a pod to one node.
 pub fn pinned(mut pod: Value, node: Node) -> Value {
     pod["spec"]["nodeSelector"] = json!({ "kubernetes.io/hostname": node.to_string() });
@@ -103,18 +126,26 @@ impl Report {
 pub struct Writer<'a> {
     cluster: &'a Cluster,
     pub name: &'a str,
+    /// Unique among the writers that ever ran on a cluster.
+    report_name: String,
 }
 
 impl<'a> Writer<'a> {
     /// Creates the claim, but no pod.
     pub fn new(cluster: &'a Cluster, name: &'a str, class: &str, access_mode: &str) -> Self {
         cluster.kubectl().apply(&claim(name, class, access_mode));
-        Self { cluster, name }
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+        let report_name = format!("{name}-{}", now.as_millis());
+        Self {
+            cluster,
+            name,
+            report_name,
+        }
     }
 
     pub fn pod(&self) -> Value {
         let mut pod = pod(self.name, self.name);
-        let report = format!("/reports/{}", self.report_name());
+        let report = format!("/reports/{}", self.report_name);
         pod["spec"]["containers"][0]["command"] = json!(["ashlar-writer", "/data/log", report]);
         pod
     }
@@ -125,8 +156,7 @@ impl<'a> Writer<'a> {
     }
 
     pub fn report(&self, node: Node) -> Report {
-        let path = format!("reports-{}/{}", node.0, self.report_name());
-        Report::parse(&std::fs::read_to_string(self.cluster.path(&path)).unwrap_or_default())
+        Report::parse(&std::fs::read_to_string(self.report_path(node)).unwrap_or_default())
     }
 
     /// Waits until it has synced `records` more on a node.
@@ -145,9 +175,22 @@ impl<'a> Writer<'a> {
         assert!(synced > 0 && found >= synced, "synced records are lost");
     }
 
-    /// Unique among the runs that share a cluster.
-    fn report_name(&self) -> String {
-        format!("{}-{}", self.name, std::process::id())
+    /// Replaces its pod, and checks that the new one finds all that the old one synced.
+    pub fn check_records(&self, node: Node) {
+        self.cluster
+            .kubectl()
+            .finish(&format!("delete pod {} --ignore-not-found", self.name));
+        let (name, synced) = (self.name, self.report(node).synced);
+        std::fs::remove_file(self.report_path(node)).unwrap();
+        self.start_on(node);
+        let found = self.wait_progress(node, 1).found.unwrap();
+        println!("  {name}: {synced} records synced, {found} intact");
+        assert!(synced > 0 && found >= synced, "synced records are lost");
+    }
+
+    pub fn report_path(&self, node: Node) -> PathBuf {
+        self.cluster
+            .path(&format!("reports-{}/{}", node.0, self.report_name))
     }
 }
 

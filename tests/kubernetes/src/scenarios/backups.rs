@@ -1,7 +1,8 @@
 //! The examples of `docs/volumes/kubernetes-backups.md`.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
+use super::snapshots::revert;
 use crate::kubectl::text;
 use crate::process::wait_until;
 use crate::release::{Release, install_prerequisites};
@@ -41,6 +42,22 @@ pub fn run(release: &Release<'_>) {
     kubectl.wait_for("volumesnapshot/monday", "/status/readyToUse", true);
     kubectl.exec("data", "echo tuesday | dd of=/data/note conv=fsync");
     restore();
+    revert(
+        kubectl,
+        "data",
+        json!({ "volumeSnapshotName": "monday" }),
+        "Succeeded",
+    );
+    assert_eq!(kubectl.exec("data", "cat /data/note"), "monday\n");
+    kubectl.exec("restored", "echo wednesday | dd of=/data/note conv=fsync");
+    kubectl.finish("delete pod restored");
+    revert(
+        kubectl,
+        "data-restored",
+        json!({ "backupId": backups()[0]["id"] }),
+        "Succeeded",
+    );
+    assert_eq!(kubectl.exec("data-restored", "cat /data/note"), "monday\n");
 
     // As in a new cluster, nothing is left but the repository.
     kubectl.finish("delete volumesnapshots --all");
@@ -59,7 +76,7 @@ pub fn run(release: &Release<'_>) {
     restore();
     kubectl.patch(
         "volumesnapshotcontent/monday",
-        &serde_json::json!({ "spec": { "deletionPolicy": "Delete" } }),
+        &json!({ "spec": { "deletionPolicy": "Delete" } }),
     );
     kubectl.finish("delete volumesnapshots --all");
     wait_until("the deletion of the backup", || {

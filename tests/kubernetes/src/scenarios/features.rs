@@ -8,7 +8,7 @@ use crate::kubectl::{Kubectl, text};
 use crate::process::{self, wait_until};
 use crate::release::{Release, install_prerequisites};
 use crate::s3;
-use crate::workload::{ALL_READY, Writer, claim, mount, pod};
+use crate::workload::{ALL_READY, Writer, claim, mount, pod, snapshot};
 
 pub fn run(release: &Release<'_>) {
     let kubectl = release.cluster.kubectl();
@@ -37,9 +37,18 @@ pub fn uninstall(release: &Release<'_>) {
     assert!(!refused.status.success());
     let why = release.system.run("logs job/ashlar-pre-delete");
     assert!(why.contains("volumes exist"), "{why}");
-    release.ashlar("volume delete last --yes");
-    release.delete_workloads();
+    // The refusal recommends this upgrade, which Helm rejects for a release that is `uninstalling`.
+    wait_until("a deployed release", || {
+        process::run(&mut release.helm("status"))
+            .contains("STATUS: deployed")
+            .then_some(())
+    });
+    release.upgrade(&["uninstall.force=true"]);
     process::run(&mut release.helm("uninstall"));
+    wait_until("the end of the drain guards", || {
+        (release.pods("drain-guard").is_empty() && release.system.items("pdb").is_empty())
+            .then_some(())
+    });
 }
 
 fn use_every_class(kubectl: Kubectl<'_>) {
@@ -80,13 +89,7 @@ fn snapshot_and_clone(kubectl: Kubectl<'_>) {
         )
     };
     note("before");
-    kubectl.apply(
-        "apiVersion: snapshot.storage.k8s.io/v1
-kind: VolumeSnapshot
-metadata: { name: one }
-spec: { volumeSnapshotClassName: ashlar, source: { persistentVolumeClaimName: first } }",
-    );
-    kubectl.wait_for("volumesnapshot/one", "/status/readyToUse", true);
+    snapshot(kubectl, "one", "first");
     note("after");
     kubectl.run("label pvc --all group=all");
     kubectl.apply(

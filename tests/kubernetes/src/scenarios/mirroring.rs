@@ -153,28 +153,19 @@ pub fn run(release: &Release<'_>) {
 
 fn reclaim_space(release: &Release<'_>) {
     let kubectl = release.cluster.kubectl();
-    let used_mib = || {
-        let disks: Vec<Value> =
-            serde_json::from_str(&release.ashlar("--output=json disk list")).unwrap();
-        disks
-            .iter()
-            .filter_map(|disk| disk["used_bytes"].as_u64())
-            .sum::<u64>()
-            >> 20
-    };
-    let before = used_mib();
+    let before = release.used_mib();
     kubectl.exec(
         "data",
         "dd if=/dev/urandom of=/data/large bs=1M count=32 conv=fsync",
     );
     let full = wait_until("three replicas of the file", || {
-        Some(used_mib()).filter(|mib| *mib >= 96)
+        Some(release.used_mib()).filter(|mib| *mib >= 96)
     });
     kubectl.exec("data", "rm /data/large");
     kubectl.apply(&manual::object(PAGE, "ReclaimSpaceJob"));
     kubectl.wait_for("reclaimspacejob/data", "/status/result", "Succeeded");
     let after = wait_until("the reclaimed space", || {
-        Some(used_mib()).filter(|mib| *mib < before + 48)
+        Some(release.used_mib()).filter(|mib| *mib < before + 48)
     });
     println!(
         "  disks used {before} MiB, {full} MiB with a file, and {after} MiB after its deletion and the job"

@@ -1,23 +1,29 @@
-//! The scenarios of `make kubernetes`. Each starts on a healthy release without volumes.
+//! The scenarios of `make kubernetes`. Those of one [`Setup`] share a cluster.
 //!
 //! Times are printed, never asserted.
 
 mod backups;
+mod default_install;
+mod drain_guard;
 mod features;
 mod many_nodes;
 mod mirroring;
 mod move_claim;
+mod node_pool;
 mod pod_failover;
+mod resources;
 mod rollout_gate;
 mod rwx_failover;
+mod shutdown;
 mod slow_link;
+mod snapshots;
 
 use std::time::Instant;
 
 use clap::ValueEnum;
 
 use crate::cluster::{Cluster, Node, STORAGE_WORKER};
-use crate::release::Release;
+use crate::release::{Release, install_prerequisites};
 
 /// Three nodes, so that every volume with three replicas has one on the worker that is powered off.
 const STORAGE: [Node; 3] = [Node(1), Node(2), STORAGE_WORKER];
@@ -29,36 +35,104 @@ pub enum Scenario {
     SlowLink,
     RolloutGate,
     ManyNodes,
+    Shutdown,
+    Resources,
     Features,
+    Snapshots,
     MoveClaim,
     Backups,
     Mirroring,
     Uninstall,
+    DrainGuard,
+    RebootNodes,
+    ReimageNodes,
+    ReplaceNodes,
+    ReplaceNodesOperatorKilled,
+    DefaultInstall,
+}
+
+/// What a scenario starts from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Setup {
+    /// A healthy release without volumes, with disks on [`STORAGE`].
+    Mixed,
+    /// Likewise, with disks and members on three control nodes, which can be replaced.
+    NodePool,
+    NoRelease,
+}
+
+impl Scenario {
+    fn setup(self) -> Setup {
+        match self {
+            Self::DrainGuard
+            | Self::RebootNodes
+            | Self::ReimageNodes
+            | Self::ReplaceNodes
+            | Self::ReplaceNodesOperatorKilled => Setup::NodePool,
+            Self::DefaultInstall => Setup::NoRelease,
+            _ => Setup::Mixed,
+        }
+    }
+
+    fn run(self, release: &Release<'_>) {
+        match self {
+            Self::PodFailover => pod_failover::run(release),
+            Self::RwxFailover => rwx_failover::run(release),
+            Self::SlowLink => slow_link::run(release),
+            Self::RolloutGate => rollout_gate::run(release),
+            Self::ManyNodes => many_nodes::run(release),
+            Self::Shutdown => shutdown::run(release),
+            Self::Resources => resources::run(release),
+            Self::Features => features::run(release),
+            Self::Snapshots => snapshots::run(release),
+            Self::MoveClaim => move_claim::run(release),
+            Self::Backups => backups::run(release),
+            Self::Mirroring => mirroring::run(release),
+            Self::Uninstall => features::uninstall(release),
+            Self::DrainGuard => drain_guard::run(release),
+            Self::RebootNodes => node_pool::reboot(release),
+            Self::ReimageNodes => node_pool::reimage(release),
+            Self::ReplaceNodes => node_pool::replace(release, false),
+            Self::ReplaceNodesOperatorKilled => node_pool::replace(release, true),
+            Self::DefaultInstall => default_install::run(release),
+        }
+    }
+}
+
+impl Setup {
+    fn release(self, cluster: &Cluster) -> Release<'_> {
+        match self {
+            Self::Mixed => Release::install(cluster, &STORAGE, &[]),
+            Self::NodePool => {
+                install_prerequisites(cluster);
+                let settings = [
+                    "snapshots.enabled=true",
+                    r"metadata.nodeSelector.test\.ashlar\.io/kind=control",
+                ];
+                Release::install(cluster, &[1, 2, 3].map(Node), &settings)
+            }
+            Self::NoRelease => Release::new(cluster),
+        }
+    }
 }
 
 /// Runs the selected scenarios, or all of them, in the order of [`Scenario`].
-pub fn run(cluster: &Cluster, selected: &[Scenario]) {
-    let release = Release::install(cluster, &STORAGE, &[]);
-    let all = Scenario::value_variants().iter();
-    let scenarios = all.filter(|scenario| selected.is_empty() || selected.contains(scenario));
-    for scenario in scenarios.clone() {
-        release.delete_workloads();
-        release.wait_healthy();
-        println!("{scenario:?}");
-        let start = Instant::now();
-        match scenario {
-            Scenario::PodFailover => pod_failover::run(&release),
-            Scenario::RwxFailover => rwx_failover::run(&release),
-            Scenario::SlowLink => slow_link::run(&release),
-            Scenario::RolloutGate => rollout_gate::run(&release),
-            Scenario::ManyNodes => many_nodes::run(&release),
-            Scenario::Features => features::run(&release),
-            Scenario::MoveClaim => move_claim::run(&release),
-            Scenario::Backups => backups::run(&release),
-            Scenario::Mirroring => mirroring::run(&release),
-            Scenario::Uninstall => features::uninstall(&release),
+pub fn run(open: impl Fn() -> Cluster, selected: &[Scenario]) {
+    let mut scenarios = Scenario::value_variants().to_vec();
+    scenarios.retain(|scenario| selected.is_empty() || selected.contains(scenario));
+    for group in scenarios.chunk_by(|a, b| a.setup() == b.setup()) {
+        let (cluster, setup) = (open(), group[0].setup());
+        let release = setup.release(&cluster);
+        for scenario in group {
+            if setup != Setup::NoRelease {
+                release.delete_workloads();
+                release.wait_healthy();
+            }
+            println!("{scenario:?}");
+            let start = Instant::now();
+            scenario.run(&release);
+            println!("  passed in {:.0?}", start.elapsed());
         }
-        println!("  passed in {:.0?}", start.elapsed());
     }
-    println!("{} passed, 0 failed", scenarios.count());
+    println!("{} passed, 0 failed", scenarios.len());
 }

@@ -1,0 +1,82 @@
+//! An install without values works on one node, spreads to three, and survives the deletion of its
+//! namespace.
+
+use serde_json::json;
+
+use crate::cluster::{DISKLESS_WORKER, Node, STORAGE_WORKER};
+use crate::kubectl::{list, text};
+use crate::process::wait_until;
+use crate::release::Release;
+use crate::workload::{Writer, pinned};
+
+const REGISTRY: &str = "--set=image.registry=ghcr.io/ashlar-storage";
+const NODES: [Node; 3] = [Node(1), Node(2), Node(3)];
+const FILE_SYSTEM_MIB: u64 = 3072;
+
+pub fn run(release: &Release<'_>) {
+    let (cluster, kubectl) = (release.cluster, release.cluster.kubectl());
+    let admit = |node: Node| {
+        let mount =
+            format!("mount -t tmpfs -o size={FILE_SYSTEM_MIB}M state /var/lib/ashlar/daemon");
+        cluster.on(node, &format!("mkdir -p /var/lib/ashlar/daemon && {mount}"));
+        kubectl.run(&format!("taint node {node} test.ashlar.io/kind-"));
+    };
+    // Only the workload may use a worker, so that Ashlar has one node.
+    kubectl.run(&format!(
+        "taint node {STORAGE_WORKER} {DISKLESS_WORKER} test.ashlar.io/kind=worker:NoSchedule"
+    ));
+    admit(NODES[0]);
+    release.install_with(REGISTRY, &[]);
+    release.wait_condition(NODES[0], "Serving", "Serving");
+    release
+        .system
+        .wait_for("storagepool/main", "/status/replicas", 1);
+    assert_eq!(release.member_nodes(), ["node-1"; 3]);
+    let why = release.wait_condition(NODES[0], "Attachable", "KernelUnsupported");
+    assert!(why.contains("nbd"), "{why}");
+    release.wait_condition(DISKLESS_WORKER, "Attachable", "Attachable");
+
+    let writer = Writer::new(cluster, "first", "ashlar", "ReadWriteOnce");
+    let mut pod = pinned(writer.pod(), DISKLESS_WORKER);
+    pod["spec"]["tolerations"] = json!([{ "key": "test.ashlar.io/kind", "operator": "Exists" }]);
+    kubectl.apply(&pod);
+    writer.wait_progress(DISKLESS_WORKER, 5);
+
+    NODES[1..].iter().copied().for_each(admit);
+    wait_until("a member and a replica on each node", || {
+        let is_spread = release.member_nodes() == NODES.map(|node| node.to_string());
+        (is_spread && release.query("volume list")[0]["replicas_in_sync"] == 3).then_some(())
+    });
+    release.wait_healthy();
+    for disk in list(&release.query("disk list")) {
+        assert_eq!(text(&disk["path"]), "/var/lib/ashlar/daemon/host-disk");
+    }
+    for node in NODES {
+        let free = cluster.on(
+            node,
+            "df --block-size=1M --output=avail /var/lib/ashlar/daemon | tail -n 1",
+        );
+        assert!(
+            free.trim().parse::<u64>().unwrap() > FILE_SYSTEM_MIB / 4,
+            "{free}"
+        );
+        let names = cluster.on(
+            node,
+            "openssl x509 -noout -subject -in /var/lib/ashlar/tls/*/node/tls.crt",
+        );
+        assert!(names.contains(&format!("node/{node}")), "{names}");
+    }
+    assert!(release.system.get("secret/ashlar-tls-node").is_null());
+
+    writer.wait_progress(DISKLESS_WORKER, 5);
+    kubectl.finish("delete pod first");
+    wait_until("the detach", || {
+        kubectl.items("volumeattachments").is_empty().then_some(())
+    });
+    kubectl.finish(&format!("delete namespace {}", release.system.namespace));
+    release.install_with(REGISTRY, &[]);
+    kubectl.run(&format!(
+        "taint node {DISKLESS_WORKER} test.ashlar.io/kind-"
+    ));
+    writer.check_records(DISKLESS_WORKER);
+}
