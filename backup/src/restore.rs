@@ -18,8 +18,9 @@ use nbd_client::client::{Ended, Endpoint, OpenSpec};
 
 use crate::cluster::{Cluster, wait_open};
 use crate::failure::{Failure, FailureKind as Kind, Result};
+use crate::mirror::receive::zero;
 use crate::repository::reader;
-use crate::{Manifest, Progress, Repository, Silent};
+use crate::{BackupError, Manifest, Progress, Repository, Silent};
 
 const UNFINISHED: &str =
     "the volume is unusable until the same command completes; `ashlar volume delete` removes it";
@@ -145,7 +146,7 @@ pub(crate) async fn write_volume(
 ) -> (Result<()>, Ended) {
     let id = VolumeId::from_slice(&volume.volume_id).unwrap_or_default();
     let spec = OpenSpec {
-        // An earlier attempt that is still attached is dead, or writes the same data.
+        // An earlier attempt that is still attached is fenced.
         force: true,
         revert: true,
         first_open: !volume.opened_once,
@@ -154,8 +155,17 @@ pub(crate) async fn write_volume(
     let target = host.open(spec).await;
     let writing = async {
         wait_open(&target, &volume.name).await?;
+        let overwrite = async {
+            // `write` skips holes, where other contents or another backup's attempt would remain.
+            if volume.opened_once || volume.parent.is_some() {
+                let zeroed = zero(&target, 0, volume.size_bytes).await;
+                let doing = "zero the volume".into();
+                zeroed.map_err(|source| BackupError::Volume { doing, source })?;
+            }
+            write(&target).await
+        };
         tokio::select! {
-            result = write(&target) => result,
+            result = overwrite => result,
             () = cancel => Err(Failure::new(Kind::Other, "the transfer was interrupted")),
         }
     };

@@ -12,10 +12,9 @@ use nbd_client::client::Ended;
 
 use crate::cluster::Cluster;
 use crate::failure::{Failure, FailureKind as Kind, Result};
-use crate::mirror::receive::zero;
 use crate::repository::reader;
 use crate::restore::{finish, write_volume};
-use crate::{BackupError, Manifest, Progress, Repository};
+use crate::{Manifest, Progress, Repository};
 
 const UNFINISHED: &str = "the volume is unusable until a restore or a snapshot revert completes";
 /// Labels that tell a node how to read a volume.
@@ -50,12 +49,8 @@ pub async fn restore_in_place(
         c.begin_revert(q).await
     });
     let volume = begun.await?;
-    let write = async |target: &BlockIo| {
-        let zeroed = zero(target, 0, volume.size_bytes).await;
-        let doing = "zero the volume".into();
-        zeroed.map_err(|source| BackupError::Volume { doing, source })?;
-        Ok(reader::restore(repository, manifest, target, progress).await?)
-    };
+    let write =
+        async |target: &BlockIo| Ok(reader::restore(repository, manifest, target, progress).await?);
     let finished = match write_volume(host, &volume, write, cancel).await {
         (Ok(()), Ended::Closed { epoch }) => finish(&volume, client, epoch, cluster).await,
         (Ok(()), ended) => Err(Failure::new(

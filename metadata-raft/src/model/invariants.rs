@@ -50,7 +50,8 @@ pub fn check_transition(before: Option<&Volume>, after: &Volume) -> Check {
         let format = v.format.clone();
         format.filter(|f| f.state == FormatState::Formatted)
     };
-    let is_reverted = before.reverting.is_some() && after.reverting.is_none();
+    let is_reverted =
+        (before.reverting.is_some() && after.reverting.is_none()) || after.is_restoring();
     require(
         formatted(before).is_none() || before.format == after.format || is_reverted,
         "a formatted volume stays formatted unless it is reverted",
@@ -421,9 +422,8 @@ fn check_clone(state: &State, volume: &Volume) -> Check {
         let snapshot = state.snapshots.get(snapshot);
         let is_own =
             snapshot.is_some_and(|s| s.volume == volume.id && s.state == SnapshotState::Ready);
-        let is_new = volume.snapshot.0 == 0 && volume.publications.is_empty();
         require(
-            is_own || (volume.is_restoring() && is_new),
+            is_own || (volume.is_restoring() && volume.publications.is_empty()),
             "a revert target is a snapshot of the volume, or a backup",
         )?;
     }

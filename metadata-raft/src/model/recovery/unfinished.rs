@@ -6,7 +6,7 @@
 //! - Where somebody did, it may be complete, and in use for long. It is taken as it is, and people are told: only they know.
 //! - Disks do not tell of either. Without a backup such a volume looks complete.
 
-use ashlar_proto::ids::{SnapshotNumber, VolumeId};
+use ashlar_proto::ids::VolumeId;
 
 use super::choose::Evidence;
 use crate::model::State;
@@ -29,7 +29,7 @@ impl State {
         let backup = evidence.backup?;
         let to = backup.reverting?;
         let restores = backup.is_restoring();
-        if restores && volume.snapshot > SnapshotNumber(0) {
+        if restores && volume.snapshot > backup.snapshot {
             // None is taken of it before it is complete.
             return None;
         }

@@ -2,6 +2,7 @@
 
 mod credentials;
 mod images;
+mod in_place;
 mod postgres;
 mod repositories;
 mod schedules;
