@@ -121,6 +121,21 @@ fn clusters_recover_from_permanent_faults_and_report_them() {
 }
 
 #[test]
+fn nodes_that_are_replaced_as_fast_as_drains_allow_take_nothing_with_them() {
+    let options = Options {
+        faults: vec![DrainTwo, NewLeader, AbsentClients],
+        ..Options::default()
+    };
+    let mut drains = 0;
+    for seed in 0..times("ASHLAR_SIM_DRAIN_SEEDS", 100, 3_000) {
+        let report = permanent::run(seed, &options);
+        assert_eq!(report.violations, Vec::<String>::new(), "seed {seed}");
+        drains += u32::from(report.plan.has(DrainTwo));
+    }
+    assert!(drains > 0);
+}
+
+#[test]
 fn a_dead_client_does_not_keep_a_corrupt_replica_from_being_rebuilt() {
     let options = Options {
         faults: vec![DamagedDisk, PowerCut, AbsentClients],

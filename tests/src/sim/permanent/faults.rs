@@ -3,6 +3,7 @@
 //! Invariant: a fault writes off what it has destroyed in the same instant. Any later loss is
 //! Ashlar's.
 
+use ashlar_platform::random::request_id;
 use ashlar_platform::sim::{DiskFaults, SimDisk};
 use ashlar_proto::ids::{BLOCK_SIZE, ReplicaState};
 use ashlar_proto::rpc::metadata as pb;
@@ -15,7 +16,7 @@ use super::attachment::Mode;
 use super::ledger::Ledger;
 use super::plan::{Fault, FaultKind};
 use super::users::{COLD, HOT, Io, PAGE};
-use super::world::World;
+use super::world::{World, rpc};
 use super::{copies, objects};
 use crate::sim::cluster::Cluster;
 use crate::sim::metadata::{node_id, node_of};
@@ -27,6 +28,8 @@ const DAY_SECONDS: i64 = 24 * 3600;
 /// Pages of the volume that fills a disk: more than the disk has.
 const FILLER_PAGES: u64 = 256;
 const REOPEN_MS: u64 = 10_000;
+/// Several rebuilds, but less than the replacement time.
+const DRAIN_SECONDS_MAX: u32 = 300;
 /// Enough for an idle store to write its WAL back.
 const WRITE_BACK_MS: u64 = 2_000;
 
@@ -68,6 +71,7 @@ pub(super) fn inject(world: &mut World, fault: Fault) -> Result<(), String> {
             return world.work_for(down_ms);
         }
         FaultKind::NewLeader => world.elect(),
+        FaultKind::DrainTwo => return drain_two(world, fault),
     }
     Ok(())
 }
@@ -117,6 +121,42 @@ fn replace(world: &mut World, fault: Fault) -> Result<(), String> {
         world.install(new, node_id(node), format!("node{name}"));
     }
     Ok(())
+}
+
+/// Destroys each node at the moment at which its drain is approved. That must cost no object.
+fn drain_two(world: &mut World, fault: Fault) -> Result<(), String> {
+    let lost = |world: &World| world.objects.iter().filter(|o| o.is_lost).count();
+    let before = lost(world);
+    for (old, new) in fault.victims.into_iter().zip(fault.joiners) {
+        world.install(new, node_id(new), format!("node{new}"));
+        for second in 0.. {
+            let verdict = depart(world, old, pb::Departure::Draining)?;
+            if verdict.departure() == pb::Departure::Approved {
+                break;
+            }
+            if second == DRAIN_SECONDS_MAX {
+                return Err(format!("liveness: a drain waits: {}", verdict.waits_for));
+            }
+            world.work_for(1_000)?;
+        }
+        destroy(world, &[old]);
+        if lost(world) > before {
+            return Err(format!(
+                "conservation: the drain of node{old} lost an object"
+            ));
+        }
+        depart(world, old, pb::Departure::Deleted)?;
+    }
+    Ok(())
+}
+
+fn depart(world: &mut World, host: u32, to: pb::Departure) -> Result<pb::NodeDeparture, String> {
+    let request = pb::SetDepartureRequest {
+        request_id: request_id(),
+        node_name: format!("node{host}"),
+        departure: to.into(),
+    };
+    world.operate("set a departure", rpc!(world.link, set_departure, request))
 }
 
 /// Writes to a volume with one replica on the host, until its disk has no space.

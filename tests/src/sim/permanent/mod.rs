@@ -51,8 +51,10 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
+        // A drain needs an orchestrator, which the other faults must do without.
+        let faults = FaultKind::value_variants().iter().copied();
         Self {
-            faults: FaultKind::value_variants().to_vec(),
+            faults: faults.filter(|kind| *kind != FaultKind::DrainTwo).collect(),
             objects: ObjectKind::value_variants().to_vec(),
             planted: None,
             trace: Trace::Nothing,

@@ -45,6 +45,8 @@ pub enum FaultKind {
     Reboot,
     /// Another metadata member leads
     NewLeader,
+    /// Two nodes in turn get an empty successor, are drained, and are deleted. Only on request
+    DrainTwo,
 }
 
 impl FaultKind {
@@ -55,7 +57,7 @@ impl FaultKind {
                 (1, 0)
             }
             Self::Reinstall | Self::BlankDisk => (1, 1),
-            Self::ReplaceTwo => (2, 2),
+            Self::ReplaceTwo | Self::DrainTwo => (2, 2),
             Self::WrongClock
             | Self::AbsentClients
             | Self::ReadErrors

@@ -332,6 +332,44 @@ fn press(cluster: &Cluster, address: &str, keys: &[&str]) -> String {
     chromium(cluster, &["--dump-dom", &page])
 }
 
+fn check_volume_page_and_trash(cluster: &Cluster, address: &str) {
+    let mut create = vec!["volume", "create", "pvc-1", "--size=8MiB"];
+    create.extend([
+        "--label=csi.storage.k8s.io/pvc/namespace=shop",
+        "--label=csi.storage.k8s.io/pvc/name=db",
+        "--label=team=<img src=x>",
+    ]);
+    cluster.ok(&create);
+    cluster.ok(&["snapshot", "create", "shop/db", "--name=friday"]);
+    let page = browse(
+        cluster,
+        &format!("http://{address}/#volume/shop/db"),
+        "dashboard-volume.png",
+    );
+    for part in [
+        "Volume pvc-1",
+        "Claim: shop/db",
+        "Pods: Not reported",
+        "Waits for",
+        "node-3",
+        "friday",
+        "Backups in",
+    ] {
+        assert!(page.contains(part), "{part}: {page}");
+    }
+    assert!(!page.contains("<img"), "{page}");
+
+    cluster.ok(&["pool", "update", "default", "--trash-retention=1d"]);
+    cluster.ok(&["volume", "create", "mistake", "--size=8MiB"]);
+    cluster.ok(&["volume", "delete", "mistake", "--yes"]);
+    let page = browse(
+        cluster,
+        &format!("http://{address}/#trash"),
+        "dashboard-trash.png",
+    );
+    assert!(page.contains(">mistake</a>"), "{page}");
+}
+
 #[test]
 fn a_browser_shows_it_and_makes_no_markup_of_users_texts() {
     if !have(&["chromium"]) {
@@ -379,6 +417,7 @@ fn a_browser_shows_it_and_makes_no_markup_of_users_texts() {
     let page = press(&cluster, &address, &["3", "2", "/"]);
     assert!(page.contains("Volumes 1 to 2 of 2"), "{page}");
     assert!(page.contains("data-focused=\"filter\""), "{page}");
+    check_volume_page_and_trash(&cluster, &address);
 
     // The same from the command, which draws a token.
     let mut command = cluster.command(&binary("ashlar"));

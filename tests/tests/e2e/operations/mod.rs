@@ -1,11 +1,13 @@
 //! Cluster administration and upgrades.
 
+mod departures;
 mod disks;
 mod drain;
 mod full_member;
 mod grown_disks;
 mod grown_volumes;
 mod install;
+mod lost_member;
 mod readiness;
 mod tiers;
 mod trash;

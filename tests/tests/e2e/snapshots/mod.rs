@@ -4,3 +4,4 @@ mod clones;
 mod groups;
 mod online;
 mod reads;
+mod space_limit;
