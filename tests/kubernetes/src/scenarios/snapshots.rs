@@ -12,10 +12,12 @@ use crate::workload::{ALL_READY, Writer, mount, pinned, pod, restored, snapshot}
 /// Stops the driver while its freeze is in flight, so that nothing but the guard can thaw.
 const STOP_WHILE_FROZEN: &str = "cd /var/lib/kubelet/plugins/csi.ashlar.io/frozen
     client=$(pgrep -f '^/usr/local/bin/nbd-client node')
-    until [ -n \"$(ls)\" ]; do sleep 0.01; done
-    kill -STOP $client; sleep 2
-    pkill -STOP -f '^/usr/local/bin/csi-driver --mode=node'
-    kill -CONT $client";
+    {
+        until compgen -G '*'; do :; done
+        kill -STOP $client; sleep 2
+        pkill -STOP -f '^/usr/local/bin/csi-driver --mode=node'
+        kill -CONT $client
+    } </dev/null >/dev/null 2>&1 &";
 
 pub fn run(release: &Release<'_>) {
     let (cluster, kubectl) = (release.cluster, release.cluster.kubectl());
@@ -88,10 +90,8 @@ fn thaw_without_the_driver(release: &Release<'_>, writer: &Writer<'_>) {
     let plugin = pods
         .find(|pod| pod["spec"]["nodeName"] == DISKLESS_WORKER.to_string())
         .unwrap();
-    std::thread::scope(|scope| {
-        scope.spawn(|| cluster.on(DISKLESS_WORKER, STOP_WHILE_FROZEN));
-        snapshot(cluster.kubectl(), "abandoned", writer.name);
-    });
+    cluster.on(DISKLESS_WORKER, STOP_WHILE_FROZEN);
+    snapshot(cluster.kubectl(), "abandoned", writer.name);
     wait_until("the guard to thaw", || {
         let log = release
             .system
