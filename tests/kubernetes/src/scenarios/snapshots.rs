@@ -9,14 +9,14 @@ use crate::process::wait_until;
 use crate::release::{Release, install_prerequisites};
 use crate::workload::{ALL_READY, Writer, mount, pinned, pod, restored, snapshot};
 
-/// Stops the driver while its freeze is in flight, so that nothing but the guard can thaw.
+/// Stops the driver once it has recorded a freeze, so that nothing but the guard can thaw. The
+/// script completes the freeze if the driver had yet to start it.
 const STOP_WHILE_FROZEN: &str = "cd /var/lib/kubelet/plugins/csi.ashlar.io/frozen
-    client=$(pgrep -f '^/usr/local/bin/nbd-client node')
+    driver=$(pgrep -f '^/usr/local/bin/csi-driver --mode=node')
     {
-        until compgen -G '*'; do :; done
-        kill -STOP $client; sleep 2
-        pkill -STOP -f '^/usr/local/bin/csi-driver --mode=node'
-        kill -CONT $client
+        until test -s *; do :; done
+        kill -STOP $driver; sleep 2
+        fsfreeze --freeze $(cat *)
     } </dev/null >/dev/null 2>&1 &";
 
 pub fn run(release: &Release<'_>) {
@@ -39,7 +39,6 @@ pub fn run(release: &Release<'_>) {
     println!("  longest fsync around a snapshot: {longest:.1?}");
 
     thaw_without_the_driver(release, &writer);
-    trim(release);
 
     kubectl.exec("live", "echo later | dd of=/data/note conv=fsync");
     revert(
@@ -56,6 +55,7 @@ pub fn run(release: &Release<'_>) {
         json!({ "volumeSnapshotName": "frozen" }),
         "Failed",
     );
+    trim(release);
     kubectl.finish("delete volumesnapshots --all");
     release.upgrade(&["csi.trim.intervalSeconds=86400"]);
 }
@@ -106,6 +106,7 @@ fn thaw_without_the_driver(release: &Release<'_>, writer: &Writer<'_>) {
     );
 }
 
+/// No pod may write meanwhile: a disk with much free space frees pages only once it is idle.
 fn trim(release: &Release<'_>) {
     let (kubectl, before) = (release.cluster.kubectl(), release.used_mib());
     kubectl.exec(
