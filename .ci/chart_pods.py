@@ -158,8 +158,10 @@ class Pod:
         for source, target, is_read_only in mounts:
             (root / target.lstrip("/")).mkdir(parents=True, exist_ok=True)
             steps.append(["mount", "--bind", "-o", "ro" if is_read_only else "rw", str(source), f"{root}{target}"])
-        for device in "/dev/null", "/dev/urandom":
-            steps += [["touch", f"{root}{device}"], ["mount", "--bind", device, f"{root}{device}"]]
+        message = self.machine.directory("message") / "termination-log"
+        message.touch()
+        for file in Path("/dev/null"), Path("/dev/urandom"), message:
+            steps += [["touch", f"{root}/dev/{file.name}"], ["mount", "--bind", str(file), f"{root}/dev/{file.name}"]]
         steps.append(["mount", "-o", "remount,bind,ro", str(root)])
         variables = self.environment(container)
         words = container["command"] + container.get("args", [])
