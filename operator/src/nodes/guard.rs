@@ -4,7 +4,7 @@
 //! *guard* pod while its disruption budget exists.
 //!
 //! Invariant: the budget is created after both pods and deleted before them. So a budget without
-//! its guard means that somebody has overridden it.
+//! its guard is an override.
 
 use ashlar_kube::objects::{has_ended, is_deleting, name_of, phase};
 use ashlar_kube::{ApiError, delete_uid};
