@@ -247,10 +247,10 @@ fn judge_replicas(found: &mut Found, view: &View<'_>, volume: &Volume) {
 
 fn judge_use(found: &mut Found, facts: &Facts<'_>, volume: &Volume) {
     let (view, state) = (facts.view, facts.view.state);
-    let name = || volume.name.clone();
+    let name = || volume_name(state, volume);
     if let Some(primary) = state.writer(volume) {
         found.add(&rules::STUCK, is_attachment_stuck(view, volume), || {
-            format!("{} (attached by {})", volume.name, primary.client_name)
+            format!("{} (attached by {})", name(), primary.client_name)
         });
     }
     let troubles = || view.troubles(volume).map(|(_, trouble)| trouble);
@@ -262,7 +262,7 @@ fn judge_use(found: &mut Found, facts: &Facts<'_>, volume: &Volume) {
         if let Some(disk) = unreached {
             found.add(&rules::PATH_BROKEN, true, || {
                 let (client, disk) = (&client.client_name, disk_name(view, disk));
-                format!("client {client} of {} cannot reach {disk}", volume.name)
+                format!("client {client} of {} cannot reach {disk}", name())
             });
         }
     }

@@ -519,6 +519,29 @@ fn a_client_that_cannot_open_its_volume_names_the_disk_and_replaces_nothing() {
 }
 
 #[test]
+fn conditions_of_a_client_name_the_claim() {
+    use ashlar_proto::labels::{CLAIM_NAME, CLAIM_NAMESPACE};
+    let mut world = World::new();
+    let labels = [(CLAIM_NAMESPACE, "shop"), (CLAIM_NAME, "db")];
+    world.apply(Operation::LabelVolume(crate::model::LabelVolume {
+        volume: VOLUME,
+        remove: [].into(),
+        set: labels.map(|(k, v)| (k.to_owned(), v.to_owned())).into(),
+    }));
+    world.open();
+    let stuck = pb::VolumeActivity {
+        opening: true,
+        ..Default::default()
+    };
+    for _ in 0..3 {
+        world.after(10);
+        (world.liveness.client_trouble).hear(world.now, CLIENT, VOLUME, &stuck);
+    }
+    let subjects = ["v (claim shop/db)"];
+    assert_led_by(&world.after(0), Impaired, &rules::STALLED, &subjects);
+}
+
+#[test]
 fn an_unknown_replica_raises_a_condition_and_gets_no_order_to_drop() {
     use crate::leader::liveness::replica_gc::{Answers, Remains, garbage};
     let (mut world, disk, unknown) = (World::new(), DiskId([1; 16]), VolumeId([6; 16]));
