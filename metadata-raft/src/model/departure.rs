@@ -12,6 +12,7 @@ use ashlar_proto::ids::{DiskId, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::State;
+use super::cluster::Node;
 use super::command::{Answer, Response};
 use super::image::Record;
 use super::refusal::Refusal;
@@ -63,6 +64,13 @@ impl State {
             return None;
         }
         self.departure(self.disk(disk)?.node)
+    }
+
+    /// The registered nodes that the orchestrator has deleted.
+    pub(crate) fn deleted_nodes(&self) -> impl Iterator<Item = &Node> {
+        let all = self.departures.nodes.iter();
+        let deleted = all.filter(|(_, departure)| **departure == Departure::Deleted);
+        deleted.filter_map(|(name, _)| self.node_by_name(name))
     }
 
     /// The names of the nodes whose drain is approved.

@@ -41,9 +41,7 @@ impl State {
     pub fn draining(&self) -> impl Iterator<Item = DiskId> {
         let parts = self.topology.services().iter();
         let parts = parts.filter(|(_, s)| matches!(s, Service::Draining { .. }));
-        let deleted = self.departures().iter();
-        let deleted = deleted.filter(|(_, departure)| **departure == Departure::Deleted);
-        let deleted = deleted.filter_map(|(name, _)| Some(Part::Node(self.node_by_name(name)?.id)));
+        let deleted = self.deleted_nodes().map(|node| Part::Node(node.id));
         parts
             .map(|(part, _)| *part)
             .chain(deleted)

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::context::Context;
-use crate::model::{Command, Departure, Operation, RequestKey};
+use crate::model::{Command, Operation, RequestKey};
 use crate::reconcilers::pacing::Reconciler;
 use crate::workflows::node_removal::forget_node;
 
@@ -43,9 +43,7 @@ async fn remove_disks(cx: &Context) {
 
 async fn remove_nodes(cx: &Context) {
     let unused: Vec<_> = cx.with_view(|state, view| {
-        let departures = state.departures().iter();
-        let deleted = departures.filter(|(_, departure)| **departure == Departure::Deleted);
-        let nodes = deleted.filter_map(|(name, _)| state.node_by_name(name));
+        let nodes = state.deleted_nodes();
         let gone = nodes.filter(|node| !view.liveness.node_alive(view.now, node.id));
         let unused = gone.filter(|node| !state.has_disks(node.id) && !state.has_volumes(node));
         unused.cloned().collect()

@@ -72,27 +72,24 @@ async fn snapshots(
 const SYNC_PAUSE: Duration = Duration::from_millis(100);
 
 async fn take(cx: &Context, request: pb::CreateSnapshotsRequest) -> Result<(), String> {
-    let synced_by = Instant::now() + freeze::WAIT_MAX;
-    let attempt = async || loop {
-        match create_snapshots(cx, request.clone()).await {
-            Err(Fault::Status(status))
-                if status.code() == Code::Unavailable && Instant::now() < synced_by + TRY_PAUSE =>
-            {
-                tokio::time::sleep(SYNC_PAUSE).await;
-            }
-            other => return other,
-        }
-    };
-    for _ in 1..TRIES {
-        match attempt().await {
-            Err(Fault::Status(status)) if status.code() == Code::Aborted => {
-                tracing::info!(%status, "retrying a scheduled snapshot");
-                tokio::time::sleep(TRY_PAUSE).await;
-            }
+    let synced_by = Instant::now() + freeze::WAIT_MAX + TRY_PAUSE;
+    let mut tries = 1;
+    loop {
+        let status = match create_snapshots(cx, request.clone()).await {
+            Err(Fault::Status(status)) => status,
             other => return other.map(drop).map_err(describe),
-        }
+        };
+        let pause = match status.code() {
+            Code::Unavailable if Instant::now() < synced_by => SYNC_PAUSE,
+            Code::Aborted if tries < TRIES => {
+                tracing::info!(%status, "retrying a scheduled snapshot");
+                tries += 1;
+                TRY_PAUSE
+            }
+            _ => return Err(status.message().to_owned()),
+        };
+        tokio::time::sleep(pause).await;
     }
-    attempt().await.map(drop).map_err(describe)
 }
 
 /// Deletes the schedule's expired snapshots.

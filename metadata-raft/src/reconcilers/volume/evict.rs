@@ -16,7 +16,7 @@ use ashlar_proto::ids::ClientId;
 use crate::consensus::role::leads;
 use crate::context::Context;
 use crate::leader::client_search::SEARCH_TIME;
-use crate::model::{Command, Departure, Operation, RequestKey, State};
+use crate::model::{Command, Operation, RequestKey, State};
 use crate::planner::evict;
 
 /// Pause between rounds.
@@ -85,14 +85,11 @@ async fn round(cx: &Context, after: Option<Duration>) {
 }
 
 fn clients_of_deleted_nodes(state: &State) -> BTreeSet<ClientId> {
-    if !state
-        .departures()
-        .values()
-        .any(|d| *d == Departure::Deleted)
-    {
+    let nodes: BTreeSet<_> = state.deleted_nodes().map(|node| node.id).collect();
+    if nodes.is_empty() {
         return BTreeSet::new();
     }
     let writers = state.volumes().filter_map(|volume| state.writer(volume));
-    let deleted = writers.filter(|w| state.departure(w.node) == Some(Departure::Deleted));
+    let deleted = writers.filter(|writer| nodes.contains(&writer.node));
     deleted.map(|writer| writer.client).collect()
 }
