@@ -328,6 +328,18 @@ groups:
             nbd-client is down on {{ "{{" }} $labels.instance_node {{ "}}" }}
           description: >-
             All volume I/O on the node is blocked until nbd-client runs again.
+      # A pod that is not scheduled has no target, so `up == 0` would miss it.
+      - alert: AshlarOperatorDown
+        expr: >-
+          (max(up{namespace="{{ .Release.Namespace }}",component="operator"}) or vector(0)) < 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarOperatorDown.md"
+          summary: >-
+            The Ashlar operator is down
+          description: >-
+            Volume I/O continues. Drains wait, new nodes cannot join, and custom resources are out of date.
       - alert: AshlarVolumeErrors
         expr: >-
           sum by (instance_node, volume) (increase(ashlar_volume_errors_total{namespace="{{ .Release.Namespace }}"}[10m])) > 0

@@ -54,6 +54,8 @@ tests:
       - { series: 'up{namespace="ashlar-system",component="nbd-client",instance_node="n1",endpoint="metrics"}', values: 1x59 0x89 }
       - { series: 'up{namespace="ashlar-system",component="nbd-client",instance_node="n1",endpoint="metrics-next"}', values: '0x149' }
       - { series: 'up{namespace="ashlar-system",component="csi-node",instance_node="n1"}', values: 1x149 }
+      # The operator's pod is deleted, and its successor is not scheduled.
+      - { series: 'up{namespace="ashlar-system",component="operator",instance_node="n3"}', values: 1x59 stale }
       # This node is gone as a whole.
       - { series: 'up{namespace="ashlar-system",component="nbd-client",instance_node="n2"}', values: 1x59 0x89 }
       - { series: 'up{namespace="ashlar-system",component="csi-node",instance_node="n2"}', values: 1x59 0x89 }
@@ -98,6 +100,7 @@ tests:
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarAttachmentFenced",severity="warning",instance_node="n1",state="fenced"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarVolumeStalled",severity="critical",instance_node="n1",volume="v"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarClientDown",severity="critical",instance_node="n1"}' }
+          - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarOperatorDown",severity="warning"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarVolumeErrors",severity="critical",instance_node="n1",volume="v"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarHighLatency",severity="warning",volume="v",operation="write"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarBadBlocks",severity="warning",instance_node="n1",path="/dev/sda",disk="a"}' }

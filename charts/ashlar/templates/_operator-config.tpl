@@ -160,3 +160,8 @@ spec:
 {{ $key }}: {{ get ($.Values.operator | default dict) $key | default (get $.Values.csi.controller $key) | toJson }}
 {{- end }}
 {{- end }}
+
+{{/* The port of the operator's probes and metrics. */}}
+{{- define "ashlar.operatorPort" -}}
+9508
+{{- end }}

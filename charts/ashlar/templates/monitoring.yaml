@@ -1,7 +1,7 @@
 {{- $name := include "ashlar.fullname" . }}
 {{- if .Values.metrics.enabled }}
 {{- $ports := .Values.metrics.ports }}
-{{- range $component, $port := dict "storage" $ports.storage "nbd-client" $ports.nbdClient "csi-node" $ports.csi "csi-controller" $ports.csi }}
+{{- range $component, $port := dict "storage" $ports.storage "nbd-client" $ports.nbdClient "csi-node" $ports.csi "csi-controller" $ports.csi "operator" (include "ashlar.operatorPort" .) }}
 ---
 # Only for Prometheus to find the pods. (That of metadata is its own Service.)
 apiVersion: v1

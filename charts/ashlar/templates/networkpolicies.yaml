@@ -65,11 +65,11 @@ spec:
               {{- include "ashlar.selector" (list $ "csi-controller") | nindent 14 }}
       ports:
         - port: 2050
-    {{- else if and $.Values.metrics.enabled (ne $component "operator") }}
+    {{- else if $.Values.metrics.enabled }}
     - from:
         {{- toYaml $.Values.networkPolicies.metricsFrom | nindent 8 }}
       ports:
-        - port: {{ $.Values.metrics.ports.csi }}
+        - port: {{ eq $component "operator" | ternary (include "ashlar.operatorPort" $) $.Values.metrics.ports.csi }}
     {{- end }}
     {{- if and (eq $component "csi-controller") $.Values.snapshotMetadata.enabled }}
     # Backup programs, wherever they run: they show a token.

@@ -1,7 +1,7 @@
 {{- $name := include "ashlar.fullname" . }}
 {{- $o := .Values.operator | default dict }}
 {{- $config := include "ashlar.operatorConfig" . | fromYaml | toPrettyJson }}
-{{- $port := 9508 }}
+{{- $port := include "ashlar.operatorPort" . }}
 # Also the owner of the drain guards, which must outlive the operator's pod but not the release.
 apiVersion: v1
 kind: ConfigMap
