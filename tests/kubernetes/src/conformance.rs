@@ -10,7 +10,7 @@ use crate::kubectl::{list, text};
 use crate::release::{Release, install_prerequisites};
 
 const EXCLUDED: &str = "Windows|ntfs|ext3|Inline-volume|Pre-provisioned PV|CSI Ephemeral\
-    |different SELinux context|immediate binding.*should fail to schedule\
+    |different SELinux context|immediate binding.*AllowedTopologies\
     |VolumeGroupSnapshotClass should .*multiple default|any volume data source";
 /// Cases that need topology or immediate binding.
 const IMMEDIATE: &str = r"\] topology |-performance|volume-modify-stress";
