@@ -2,7 +2,8 @@
 # PID 1 of a node: builds a root from the host's /usr, and starts containerd, kube-proxy, kubelet and an SSH server.
 # Usage: node.sh TOOLS DIRECTORY NUMBER control|worker
 # LABEL in the environment is a label that it registers with.
-# DIRECTORY/node-NUMBER becomes its /var. A control node runs in namespaces, a worker on user-mode Linux.
+# DIRECTORY/node-NUMBER becomes its /var. If /var/boot-systemd exists, a worker boots once under systemd.
+# A control node runs in namespaces, a worker on user-mode Linux.
 set -eu
 tools=$1
 directory=$2
@@ -42,7 +43,8 @@ echo /bin/bash >etc/shells
 cp "$directory/ssh.key.pub" root/.ssh/authorized_keys
 # Upstream's cases use sudo if it exists, and this root has no configuration for it.
 rm -f usr/bin/sudo usr/bin/systemctl
-cp "$here/systemctl.sh" usr/bin/systemctl
+if [ -e var/boot-systemd ]; then cp /usr/bin/systemctl usr/bin; else cp "$here/systemctl.sh" usr/bin/systemctl; fi
+cp "$here/systemd.sh" etc
 echo "hosts: files dns" >etc/nsswitch.conf
 printf '127.0.0.1 localhost\n10.77.0.10%s %s\n' "$number" "$name" >etc/hosts
 echo "nameserver 10.77.0.1" >etc/resolv.conf
@@ -145,15 +147,22 @@ echo 1 >/proc/sys/net/ipv4/ip_forward
 echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables
 PATH=$tools/bin:$tools/debian/usr/bin:$tools/debian/usr/sbin:/usr/sbin:/usr/bin
 export PATH
-dropbear -s -r /var/ssh.key -p "10.77.0.10$number:22"
-containerd >>/var/log/containerd.log 2>&1 &
-kube-proxy --kubeconfig=/etc/kubeconfig --hostname-override="$name" --proxy-mode=$proxy_mode --cluster-cidr=10.244.0.0/16 \
-    --conntrack-max-per-core=0 --conntrack-tcp-timeout-established=0 --conntrack-tcp-timeout-close-wait=0 >>/var/log/kube-proxy.log 2>&1 &
-until ctr version >/dev/null 2>&1; do sleep 0.2; done
+echo "exec dropbear -F -s -r /var/ssh.key -p 10.77.0.10$number:22" >/etc/dropbear.sh
+echo "exec containerd" >/etc/containerd.sh
+cat >/etc/kube-proxy.sh <<END
+exec kube-proxy --kubeconfig=/etc/kubeconfig --hostname-override=$name --proxy-mode=$proxy_mode --cluster-cidr=10.244.0.0/16 \\
+    --conntrack-max-per-core=0 --conntrack-tcp-timeout-established=0 --conntrack-tcp-timeout-close-wait=0
+END
 # The loop restarts a kubelet that came up before containerd had recovered its state.
 cat >/etc/kubelet.sh <<END
 until "$tools/bin/kubelet" --config=/etc/kubelet.yaml --kubeconfig=/etc/kubeconfig --hostname-override=$name \\
     --node-ip=10.77.0.10$number --node-labels=test.ashlar.io/kind=$kind${LABEL:+,$LABEL}; do sleep 1; done
 END
+if [ -e /var/boot-systemd ]; then
+    rm /var/boot-systemd
+    exec sh /etc/systemd.sh
+fi
+for service in dropbear containerd kube-proxy; do sh "/etc/$service.sh" >>"/var/log/$service.log" 2>&1 & done
+until ctr version >/dev/null 2>&1; do sleep 0.2; done
 systemctl start kubelet
 wait

@@ -128,6 +128,18 @@ impl Cluster {
         run(self.inside().args(["kill", "-KILL", pid.trim()]));
     }
 
+    /// Shuts down a worker that runs systemd. Returns what its console shows until it is off.
+    pub fn shut_down(&self, worker: Node) -> String {
+        let console = || std::fs::read(self.path(&format!("{worker}.log"))).unwrap();
+        let start = console().len();
+        // The pause lets SSH return.
+        self.on(worker, "(sleep 1; systemctl poweroff) >/dev/null 2>&1 &");
+        wait_until("the worker to power off", || {
+            let shown = String::from_utf8_lossy(&console()[start..]).into_owned();
+            shown.contains("reboot: ").then_some(shown)
+        })
+    }
+
     /// Erases a control node that is off, with its disk.
     pub fn erase(&self, node: Node) {
         // Its processes may still be exiting.

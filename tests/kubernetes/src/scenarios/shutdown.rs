@@ -1,5 +1,5 @@
 //! A worker leaves: by a drain when it is the only one and has an RWX client, and by a shutdown
-//! without a drain.
+//! under systemd without a drain.
 
 use std::time::Instant;
 
@@ -7,20 +7,20 @@ use crate::cluster::{DISKLESS_WORKER, STORAGE_WORKER};
 use crate::release::Release;
 use crate::workload::Writer;
 
-/// What systemd does: SIGTERM to the kubelet and to every container at once, then SIGKILL and sync.
-/// The writer handles no signal as PID 1 of its container, and so writes until it is killed.
-const SHUT_DOWN: &str = "set -e
-    containers=$(cat /sys/fs/cgroup/k8s.io/*/cgroup.procs)
-    systemctl stop kubelet &
-    kill -TERM $containers || true
-    while pgrep -f '^/usr/local/bin/nbd-client node' >/dev/null; do sleep 0.5; done
-    kill -KILL $containers 2>/dev/null || true
-    while pgrep -x ashlar-writer >/dev/null; do sleep 0.5; done
-    sync";
+/// What systemd logs when a process outlives SIGKILL, or a sync or an unmount hangs.
+const HANGS: [&str; 3] = [
+    "Processes still around",
+    "Waiting for process",
+    "timed out, issuing SIGKILL",
+];
 
+/// The writer handles no signal as PID 1 of its container, and so writes until it is killed.
 pub fn run(release: &Release<'_>) {
     drain_the_only_worker(release);
     let (cluster, node) = (release.cluster, DISKLESS_WORKER);
+    cluster.on(node, "touch /var/boot-systemd && sync");
+    cluster.power_off(node);
+    cluster.power_on(node);
     let writer = Writer::new(cluster, "undrained", "ashlar", "ReadWriteOnce");
     let mut pod = crate::workload::pinned(writer.pod(), node);
     pod["spec"]["restartPolicy"] = "Never".into();
@@ -28,15 +28,12 @@ pub fn run(release: &Release<'_>) {
     writer.wait_progress(node, 10);
 
     let start = Instant::now();
-    cluster.on(
-        node,
-        &format!("timeout 120 sh -s <<'END'\n{SHUT_DOWN}\nEND"),
-    );
-    println!(
-        "  the node was synced {:.0?} after SIGTERM",
-        start.elapsed()
-    );
-    cluster.power_off(node);
+    let console = cluster.shut_down(node);
+    println!("  the node was off after {:.0?}", start.elapsed());
+    assert!(console.contains("Syncing filesystems"), "{console}");
+    for hang in HANGS {
+        assert!(!console.contains(hang), "{console}");
+    }
     // The write that outlasts the device fails, as it must.
     let report = std::fs::read_to_string(writer.report_path(node)).unwrap();
     std::fs::write(
