@@ -45,6 +45,10 @@ fn node(n: u8, labels: Labels) -> Operation {
 
 impl World {
     fn new() -> Self {
+        Self::with_volume_labels(Labels::new())
+    }
+
+    fn with_volume_labels(labels: Labels) -> Self {
         let mut world = Self {
             state: State::new(),
             liveness: Liveness::default(),
@@ -81,7 +85,7 @@ impl World {
             replicas: 3,
             min_replicas: 2,
             groups: vec![[1, 2, 3].map(|n| DiskId([n; 16])).into()],
-            labels: Labels::new(),
+            labels,
             created_unix_ms: 0,
         }));
         assert_eq!(world.after(0), HealthReport::default());
@@ -521,13 +525,9 @@ fn a_client_that_cannot_open_its_volume_names_the_disk_and_replaces_nothing() {
 #[test]
 fn conditions_of_a_client_name_the_claim() {
     use ashlar_proto::labels::{CLAIM_NAME, CLAIM_NAMESPACE};
-    let mut world = World::new();
     let labels = [(CLAIM_NAMESPACE, "shop"), (CLAIM_NAME, "db")];
-    world.apply(Operation::LabelVolume(crate::model::LabelVolume {
-        volume: VOLUME,
-        remove: [].into(),
-        set: labels.map(|(k, v)| (k.to_owned(), v.to_owned())).into(),
-    }));
+    let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned()));
+    let mut world = World::with_volume_labels(labels.into());
     world.open();
     let stuck = pb::VolumeActivity {
         opening: true,
