@@ -7,14 +7,14 @@ use crate::cluster::{DISKLESS_WORKER, STORAGE_WORKER};
 use crate::release::Release;
 use crate::workload::Writer;
 
-/// What systemd logs when a process outlives SIGKILL, or a sync or an unmount hangs.
+/// What systemd logs when a process outlives SIGKILL, or the final sync or unmount hangs.
 const HANGS: [&str; 3] = [
     "Processes still around",
     "Waiting for process",
     "timed out, issuing SIGKILL",
 ];
 
-/// The writer handles no signal as PID 1 of its container, and so writes until it is killed.
+/// The writer handles no signal as PID 1 of its container, and so writes until its device is gone.
 pub fn run(release: &Release<'_>) {
     drain_the_only_worker(release);
     let (cluster, node) = (release.cluster, DISKLESS_WORKER);
