@@ -339,7 +339,7 @@ groups:
           summary: >-
             The Ashlar operator is down
           description: >-
-            Volume I/O continues. Drains wait, new nodes cannot join, and custom resources are out of date.
+            Volume I/O continues. Drains wait, custom resources are out of date, and new nodes get no disk file or certificate.
       - alert: AshlarVolumeErrors
         expr: >-
           sum by (instance_node, volume) (increase(ashlar_volume_errors_total{namespace="{{ .Release.Namespace }}"}[10m])) > 0

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::address::DataAddress;
+use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::metadata as pb;
 
 use super::rules::{self, Rule};
@@ -112,7 +113,8 @@ pub fn judge(facts: &Facts<'_>) -> Vec<Condition> {
     }
     for n in 0..facts.repairs.unplaced_total as usize {
         let named = facts.repairs.unplaced.get(n);
-        let volume = || named.map_or_else(String::new, |u| u.volume_name.clone());
+        let named = named.and_then(|u| state.volume(VolumeId::from_slice(&u.volume_id)?));
+        let volume = || named.map_or_else(String::new, |volume| volume_name(state, volume));
         found.add(&rules::UNPLACED, true, volume);
     }
     for schedule in state.schedules().iter() {

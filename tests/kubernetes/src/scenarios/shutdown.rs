@@ -8,7 +8,8 @@ use crate::release::Release;
 use crate::workload::Writer;
 
 /// What systemd logs when a process outlives SIGKILL, or the final sync or unmount hangs.
-const HANGS: [&str; 3] = [
+const HANGS: [&str; 4] = [
+    "Unmounting timed out",
     "Processes still around",
     "Waiting for process",
     "timed out, issuing SIGKILL",
