@@ -28,20 +28,25 @@ const SOON: Duration = Duration::from_secs(14 * 24 * 3600);
 /// It is pointed out again after this time.
 const REMIND_AGAIN: Duration = Duration::from_secs(24 * 3600);
 
-/// The identity of this process, for [`remaining`].
-static OWN: Mutex<Option<Arc<Tls>>> = Mutex::new(None);
+/// The identities of this process, one per directory. A mirror worker has two.
+static OWN: Mutex<Vec<Arc<Tls>>> = Mutex::new(Vec::new());
 
-/// Time until the certificate of this process expires, for its metrics; `None` without TLS.
-pub fn remaining() -> Option<Duration> {
-    let own = OWN.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+/// The remaining and the whole validity of the certificate that expires first.
+fn first_to_expire() -> Option<(Duration, Duration)> {
+    let own = OWN.lock().unwrap_or_else(PoisonError::into_inner).clone();
     // The files may be newer than the last connection: those of a cluster stand for months.
-    Some(own.credentials().remaining())
+    let all = own.iter().map(|tls| tls.credentials());
+    all.map(|c| (c.remaining(), c.lifetime())).min()
 }
 
-/// The whole validity period of this process's certificate; `None` without TLS.
+/// Time until the first certificate of this process expires; `None` without TLS.
+pub fn remaining() -> Option<Duration> {
+    Some(first_to_expire()?.0)
+}
+
+/// The whole validity period of that certificate; `None` without TLS.
 pub fn lifetime() -> Option<Duration> {
-    let own = OWN.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
-    Some(own.credentials().lifetime())
+    Some(first_to_expire()?.1)
 }
 
 /// Whether a certificate that is valid for so long is to be pointed out in the log.
@@ -96,7 +101,9 @@ impl Tls {
             directory: directory.to_owned(),
             state: Mutex::new(state),
         });
-        *OWN.lock().unwrap_or_else(PoisonError::into_inner) = Some(this.clone());
+        let mut own = OWN.lock().unwrap_or_else(PoisonError::into_inner);
+        own.retain(|tls| tls.directory != directory && Arc::strong_count(tls) > 1);
+        own.push(this.clone());
         Ok(this)
     }
 

@@ -1,9 +1,12 @@
 //! What the mirror role and the link's certificates reach.
 
-use ashlar_tests::e2e::{ClusterSpec, Export};
+use std::net::TcpStream;
+
+use ashlar_tests::e2e::exposition::scrape_at;
+use ashlar_tests::e2e::{ClusterSpec, Export, wait_until};
 
 use super::image::Image;
-use super::site::{pair, small};
+use super::site::{LIMIT, pair, small};
 
 #[test]
 fn the_mirror_role_reaches_only_points_and_standbys() {
@@ -61,4 +64,31 @@ fn the_mirror_role_reaches_only_points_and_standbys() {
         a.cluster.scratch("mirror").display()
     )]);
     b.wait_problem("certificate");
+}
+
+#[test]
+fn the_metrics_show_whichever_certificate_expires_first() {
+    let [mut a, mut b] = pair(&ClusterSpec {
+        tls: true,
+        ..small()
+    });
+    b.kill_worker();
+    let address = format!("127.0.0.1:{}", b.cluster.spare_port().unwrap());
+    let (ca, short) = (a.cluster.tls_dir("ca"), a.cluster.scratch("short"));
+    a.ok(&format!(
+        "certs issue mirror short --ca {} --out {} --days 2",
+        ca.display(),
+        short.display()
+    ));
+    for flag in ["--tls-dir", "--link-tls-dir"] {
+        a.start_worker(&[
+            &format!("{flag}={}", short.display()),
+            &format!("--metrics={address}"),
+        ]);
+        wait_until("the metrics", LIMIT, || TcpStream::connect(&address).ok());
+        let seconds = scrape_at(&address)
+            .value("ashlar_certificate_remaining_seconds", &[])
+            .unwrap();
+        assert!(seconds <= 2.0 * 86_400.0, "{flag}: {seconds}");
+    }
 }
