@@ -1,7 +1,7 @@
 //! HTTP client for requests that carry a credential, such as those to Vault.
 //!
 //! Invariants:
-//! - Proxies and redirects are disabled, so a token reaches only the configured address.
+//! - Proxies and automatic redirects are disabled, so the caller decides where a token goes.
 //! - TLS trusts only the configured CAs.
 //! - Responses are bounded in size and time.
 

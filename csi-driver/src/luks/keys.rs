@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
+use super::RENEWALS;
 use super::cryptsetup::Kdf;
 use super::secret::{KEY_BYTES, Secret, Secrets};
 use super::vault::Vault;
@@ -182,7 +183,9 @@ impl Keys {
             Source::Vault(vault) => Lock::Vault {
                 mount: vault.mount.clone(),
                 key: vault.key.clone(),
-                wrapped: Box::pin(vault.encrypt(&secret)).await?,
+                wrapped: Box::pin(vault.encrypt(&secret))
+                    .await
+                    .inspect(|_| RENEWALS.keep(vault))?,
             },
         };
         Ok(Drawn {
@@ -215,7 +218,9 @@ impl Keys {
                 ) => {
                     let same = vault.mount == *mount && vault.key == *key;
                     (
-                        Box::pin(vault.decrypt(mount, key, wrapped)).await?,
+                        Box::pin(vault.decrypt(mount, key, wrapped))
+                            .await
+                            .inspect(|_| RENEWALS.keep(vault))?,
                         is_current && same,
                     )
                 }

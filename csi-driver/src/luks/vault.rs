@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use reqwest::header::HeaderValue;
-use reqwest::{Certificate, Client, StatusCode, Url};
+use reqwest::header::{HeaderValue, LOCATION};
+use reqwest::{Certificate, Client, Request, Response, StatusCode, Url};
 use serde_json::{Value, json};
 use tonic::Status;
 
@@ -18,6 +18,8 @@ use crate::clients::http;
 use crate::error::{Error, Result};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// A standby redirects to the active server, which may have stepped down meanwhile.
+const REDIRECTS_MAX: usize = 3;
 const ANSWER_BYTES_MAX: usize = 64 * 1024;
 /// Most characters of an error that are shown.
 const SHOWN_MAX: usize = 300;
@@ -146,6 +148,34 @@ impl Vault {
         plain.map(Secret::new).map_err(|_| strange())
     }
 
+    /// Extends the token's life, and returns what is left of it.
+    pub(super) async fn renew_token(&self) -> Result<Duration> {
+        let answer = self.authorized("auth/token/renew-self", &json!({})).await?;
+        let seconds = answer["auth"]["lease_duration"]
+            .as_u64()
+            .ok_or_else(strange)?;
+        if answer["warnings"].to_string().contains("max_ttl") {
+            tracing::warn!(vault = %self.address, seconds, "the vaultToken will expire at its maximum TTL; replace it with a periodic token");
+        }
+        Ok(Duration::from_secs(seconds))
+    }
+
+    /// The fields of its Secret as JSON, if that has a token.
+    pub(super) fn token_settings(&self) -> Option<Secret> {
+        let Login::Token(token) = &self.login else {
+            return None;
+        };
+        let text = |secret: &Secret| Value::from(String::from_utf8_lossy(secret.bytes()));
+        let mut fields = json!({ "vaultAddress": self.address.as_str(), "vaultKey": self.key, "vaultToken": text(token) });
+        if let Some(namespace) = &self.namespace {
+            fields["vaultNamespace"] = namespace.as_str().into();
+        }
+        if let Some(authority) = &self.authority {
+            fields["vaultCa"] = text(authority);
+        }
+        Some(Secret::new(fields.to_string().into_bytes()))
+    }
+
     async fn authorized(&self, path: &str, body: &Value) -> Result<Value> {
         let client = self.client()?;
         let token = match &self.login {
@@ -222,7 +252,9 @@ impl Vault {
                 request = request.header("X-Vault-Namespace", namespace);
             }
         }
-        let mut response = request.send().await.map_err(lost)?;
+        let mut response = send(client, request.build().map_err(lost)?)
+            .await
+            .map_err(lost)?;
         let status = response.status();
         let bytes = http::body(&mut response, ANSWER_BYTES_MAX).await;
         let bytes = bytes.map_err(lost)?.ok_or_else(strange)?;
@@ -237,12 +269,35 @@ impl Vault {
             .collect();
         let why = format!("Vault returned {status}: {errors}");
         // A sealed or overloaded server is another one later.
-        let refusal = match status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
+        let refusal = match status.is_server_error()
+            || status == StatusCode::TEMPORARY_REDIRECT
+            || status == StatusCode::TOO_MANY_REQUESTS
+        {
             true => Status::unavailable(why),
             false => Status::failed_precondition(why),
         };
         Err(Error::remote(doing(), refusal))
     }
+}
+
+/// Follows the redirects of standbys. Only host and port may change, so TLS and its CA still apply.
+async fn send(client: &Client, mut request: Request) -> reqwest::Result<Response> {
+    for _ in 0..REDIRECTS_MAX {
+        let Some(attempt) = request.try_clone() else {
+            break;
+        };
+        let response = client.execute(attempt).await?;
+        let location = response
+            .headers()
+            .get(LOCATION)
+            .filter(|_| response.status() == StatusCode::TEMPORARY_REDIRECT);
+        let url = request.url_mut();
+        match location.and_then(|location| Url::parse(location.to_str().ok()?).ok()) {
+            Some(next) if (next.scheme(), next.path()) == (url.scheme(), url.path()) => *url = next,
+            _ => return Ok(response),
+        }
+    }
+    client.execute(request).await
 }
 
 fn strange() -> Error {
@@ -394,6 +449,58 @@ mod tests {
             Code::Unavailable
         );
         assert!(vault.decrypt("../sys", "x", "y").await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_standbys_redirect_is_followed_but_not_to_another_path_or_scheme() {
+        let standby = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let active = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (vault, to) = (
+            vault(&format!("http://{}", standby.local_addr().unwrap())),
+            active.local_addr().unwrap(),
+        );
+        let redirect = async |url: String| {
+            answered(&standby, &format!("307 Standby\r\nlocation: {url}"), "").await
+        };
+        let (opened, _, request) = tokio::join!(
+            vault.decrypt("transit", "k", "w"),
+            redirect(format!("http://{to}/v1/transit/decrypt/k")),
+            answered(&active, "200 OK", r#"{"data":{"plaintext":"a2V5"}}"#)
+        );
+        assert_eq!(opened.unwrap().bytes(), b"key");
+        assert!(request.contains("x-vault-token: hvs.x"), "{request}");
+        for url in [
+            format!("http://{to}/v1/sys/seal"),
+            format!("https://{to}/v1/transit/decrypt/k"),
+        ] {
+            let (refused, _) = tokio::join!(vault.decrypt("transit", "k", "w"), redirect(url));
+            assert!(refused.unwrap_err().to_string().contains("returned 307"));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_token_is_renewed_after_a_restart_and_an_outage_until_it_is_revoked() {
+        use crate::luks::renewal::Renewals;
+        static PLUGINS: [Renewals; 2] = [Renewals::new(), Renewals::new()];
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let directory = tempfile::tempdir_in("/dev/shm").unwrap();
+        PLUGINS[0].resume(directory.path().into());
+        PLUGINS[0].keep(&vault(&format!(
+            "http://{}",
+            listener.local_addr().unwrap()
+        )));
+        answered(&listener, "200 OK", r#"{"auth":{"lease_duration":86400}}"#).await;
+        PLUGINS[1].resume(directory.path().into());
+        for status in ["200 OK", "503 Sealed", "403 Forbidden"] {
+            let request = answered(&listener, status, r#"{"auth":{"lease_duration":1}}"#).await;
+            assert!(
+                request.starts_with("POST /v1/auth/token/renew-self ") && request.contains("hvs.x"),
+                "{request}"
+            );
+        }
+        while directory.path().read_dir().unwrap().count() > 0 {
+            tokio::task::yield_now().await;
+        }
     }
 
     #[test]

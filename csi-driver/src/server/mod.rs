@@ -252,6 +252,7 @@ pub async fn serve(
 }
 
 fn node(config: NodeConfig, metadata: Metadata) -> Result<NodeService, ServeError> {
+    crate::luks::RENEWALS.resume(config.nbd_socket.with_file_name("vault-tokens"));
     let attacher = Attacher::new(&config.nbd_socket)
         .map_err(|e| ServeError::NbdSocket(config.nbd_socket.clone(), e))?;
     Ok(NodeService::new(config.options, metadata, attacher))
