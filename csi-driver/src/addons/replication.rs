@@ -1,7 +1,8 @@
 //! The replication service of csi-addons, as a translation to mirrors.
 //!
 //! Invariant: upstream repeats a promotion with force as soon as it fails with
-//! `FAILED_PRECONDITION`. So that code is returned only once the peer is out of reach.
+//! `FAILED_PRECONDITION`. So that code is returned only once the peer is out of reach, and never
+//! during a known handover.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
@@ -69,6 +70,27 @@ fn pending(mirror: &pb::Mirror, what: &str) -> Error {
         message.push_str(&format!(" ({})", mirror.problem));
     }
     Error::remote(format!("mirror {}", mirror.name), Status::aborted(message))
+}
+
+/// Whether the peer is silent, or has dropped the mirror. A successor (M14) has no report at first.
+fn is_peer_lost(mirror: &pb::Mirror) -> bool {
+    let is_dropped = mirror.peer.is_none() && mirror.points.iter().all(|p| !p.inherited);
+    mirror
+        .peer_silence_ms
+        .is_some_and(|ms| ms >= PEER_LOST_MS || is_dropped)
+}
+
+/// Whether the peer was demoted and has writes that are not here, even if it cannot send them now.
+fn is_handing_over(mirror: &pb::Mirror) -> bool {
+    mirror.peer.as_ref().is_some_and(|peer| {
+        let is_missing =
+            |p: &pb::MirrorPoint| mirror.point(&p.point_id).is_none_or(|own| own.damaged);
+        peer.role() == MirrorRole::Demoting
+            || peer
+                .points
+                .last()
+                .is_some_and(|p| p.is_final && is_missing(p))
+    })
 }
 
 impl ReplicationService {
@@ -193,9 +215,6 @@ impl ReplicationService {
         let mirror = self
             .mirror(request.replication_source, request.volume_id)
             .await?;
-        let is_peer_lost = mirror
-            .peer_silence_ms
-            .is_some_and(|ms| ms >= PEER_LOST_MS || mirror.peer.is_none());
         // A cluster that is promoted back to its own final point loses nothing.
         let is_own = mirror.points.last().is_some_and(|p| p.is_final)
             && mirror.state() != MirrorState::SplitBrain
@@ -221,7 +240,16 @@ impl ReplicationService {
             {
                 Err(error)
             }
-            Err(error) if is_peer_lost || is_own => Err(Error::Precondition(error.to_string())),
+            Err(error) if error.code() == Code::Aborted || is_handing_over(&mirror) => {
+                let name = &mirror.name;
+                let way_out = format!(
+                    "if the peer is lost for good, run `ashlar mirror promote {name} --force`"
+                );
+                Err(pending(&mirror, &format!("{error}; {way_out}")))
+            }
+            Err(error) if is_peer_lost(&mirror) || is_own => {
+                Err(Error::Precondition(error.to_string()))
+            }
             Err(error) => Err(pending(&mirror, &error.to_string())),
         }
     }

@@ -93,3 +93,43 @@ fn a_promotion_invites_force_only_once_the_peer_is_lost() {
         [0, 1]
     );
 }
+
+#[test]
+fn a_planned_failover_waits_for_its_final_point_however_long_the_peer_is_silent() {
+    let [mut a, b] = pair(&small());
+    let driver = Driver::controller_only(&b.cluster, "csi");
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let _entered = runtime.enter();
+    let volume_id = a.json("volume create data --size 16MiB")["id"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    let promote = || {
+        let request = rpc::PromoteVolumeRequest {
+            volume_id: volume_id.clone(),
+            ..Default::default()
+        };
+        let promoted =
+            runtime.block_on(ControllerClient::new(driver.channel()).promote_volume(request));
+        promoted
+            .inspect_err(|status| assert_eq!(status.code(), Code::Aborted, "{status}"))
+            .ok()
+    };
+    a.ok("mirror enable data --interval 1h --rate-limit 64KiB/s");
+    b.wait_state("mirroring");
+    let mut data = Image::empty(16);
+    data.fill(&a.cluster, "data", 1);
+    a.refused("mirror demote data --wait-timeout 1", "still waiting");
+    b.wait("the transfer", |m| m["transfer_bytes"].is_u64());
+    a.kill_worker();
+    // Longer than the silence after which a peer counts as lost.
+    let killed = std::time::Instant::now();
+    wait_until("40 seconds of silence", LIMIT, || {
+        assert!(promote().is_none());
+        (killed.elapsed().as_secs() >= 40).then_some(())
+    });
+    a.ok("mirror enable data --rate-limit 0");
+    a.start_worker(&[]);
+    wait_until("the promotion", LIMIT, promote);
+    data.check(&b.cluster, "data");
+}
