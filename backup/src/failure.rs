@@ -82,9 +82,9 @@ impl From<BackupError> for Failure {
             E::NoBackup(_) | E::Ambiguous(_) => {
                 Some("run `ashlar backup list` to see the existing backups")
             }
-            E::Damaged { .. } | E::Missing(_) => {
-                Some("`ashlar backup verify` shows which backups are intact")
-            }
+            E::Damaged { .. } | E::Missing(_) => Some(
+                "`ashlar backup verify` shows which backups are intact, and `ashlar backup restore --salvage` restores what is left of one",
+            ),
             E::GarbageUnknown { .. } => Some(
                 "find the unreadable backup with `ashlar backup verify --quick`, delete it, and retry",
             ),

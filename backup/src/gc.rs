@@ -7,7 +7,8 @@
 //!   the next one starts at another prefix.
 //! - All requests complete before the lock is released, even after an error: a late deletion could
 //!   remove an object that a new backup reuses.
-//! - Memory: at most 21 bytes per referenced segment, and half as much again while the table grows.
+//! - Memory: at most 21 bytes per referenced segment of format 1, and half as much again while the
+//!   table grows.
 
 use std::collections::HashSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -19,6 +20,7 @@ use object_store::path::Path;
 use uuid::Uuid;
 
 use crate::error::{BackupError, Result};
+use crate::packed::{self, map::Maps};
 use crate::repository::codec::Kind;
 use crate::repository::id::ContentId;
 use crate::repository::lock::{Lock, Purpose, Time};
@@ -30,6 +32,8 @@ const FOLDERS_IN_FLIGHT: usize = 8;
 /// Objects that are deleted together, as many as S3 takes in a request. The lock is looked at before each time: whoever took it away counts on
 /// what is there since.
 const DELETIONS: usize = 1000;
+/// With fewer segments, a listing per folder would return mostly empty pages.
+const MANY_SEGMENTS: usize = 256 * 1000;
 /// After so long no folder is begun any more: half of the time for which backups wait.
 const SWEEP_MAX: Duration = Duration::from_secs(30 * 60);
 
@@ -62,6 +66,8 @@ pub struct Collected {
     pub young_objects: u64,
     /// It did not look everywhere, as backups were not to wait any longer: there may be more.
     pub ended_early: bool,
+    /// Packs that were rewritten without their garbage. `deleted_bytes` includes the gain.
+    pub repacked_objects: u64,
 }
 
 /// Deletes what no backup needs.
@@ -94,37 +100,38 @@ pub(crate) async fn collect_within(
 struct Needed(HashSet<u64>);
 
 impl Needed {
-    fn key(id: &ContentId) -> u64 {
-        let first = id.bytes().iter().take(size_of::<u64>());
-        first.fold(0, |key, byte| (key << 8) | u64::from(*byte))
-    }
-
     /// Does not say whether it was there: that may have been another one.
     fn add(&mut self, id: &ContentId) {
-        self.0.insert(Self::key(id));
+        self.0.insert(id.prefix());
     }
 
     fn may_have(&self, id: &ContentId) -> bool {
-        self.0.contains(&Self::key(id))
+        self.0.contains(&id.prefix())
     }
 }
 
-/// Every page and segment that a backup needs.
-async fn needed(repository: &Repository) -> Result<Needed> {
-    let unknown = |name: &str, e: BackupError| {
-        if !e.is_damage() {
-            return e;
-        }
-        BackupError::GarbageUnknown {
-            name: name.to_owned(),
-            reason: e.to_string(),
-        }
-    };
+/// The error for a manifest, page or map that is corrupt or missing.
+pub(crate) fn unknown(name: &str, error: BackupError) -> BackupError {
+    if !error.is_damage() {
+        return error;
+    }
+    BackupError::GarbageUnknown {
+        name: name.to_owned(),
+        reason: error.to_string(),
+    }
+}
+
+/// Every page, segment and map that a backup needs.
+async fn needed(repository: &Repository) -> Result<(Needed, Maps)> {
+    let mut maps = Maps::new();
     let (mut seen, mut pages) = (HashSet::new(), Vec::new());
     let mut reading = repository.read_manifests(repository.manifest_names().await?);
     while let Some((name, manifest)) = reading.next().await {
         let manifest = manifest.map_err(|e| unknown(&name, e))?;
-        pages.extend(manifest.stored_pages()?.filter(|p| seen.insert(p.id)));
+        match manifest.is_packed() {
+            true => packed::map::add_maps(&mut maps, &manifest)?,
+            false => pages.extend(manifest.stored_pages()?.filter(|p| seen.insert(p.id))),
+        }
     }
     drop(seen);
     let mut needed = Needed::default();
@@ -134,11 +141,14 @@ async fn needed(repository: &Repository) -> Result<Needed> {
         let ids = ids.map_err(|e| unknown(&content_name(Kind::Page, page.id), e))?;
         ids.iter().for_each(|id| needed.add(id));
     }
-    Ok(needed)
+    Ok((needed, maps))
 }
 
 /// The folders of pages and segments, each time from another one on.
-fn folders() -> Vec<String> {
+fn folders(needed: &Needed) -> Vec<String> {
+    if needed.0.len() < MANY_SEGMENTS {
+        return vec!["pages".to_owned(), "data".to_owned()];
+    }
     let first = Uuid::new_v4().as_bytes()[0];
     let all = (0..=u8::MAX).map(|n| first.wrapping_add(n));
     all.flat_map(|n| [format!("pages/{n:02x}"), format!("data/{n:02x}")])
@@ -151,45 +161,47 @@ async fn sweep(
     lock: &Lock,
     time: Duration,
 ) -> Result<Collected> {
+    let (needed, maps) = needed(repository).await?;
     let sweep = Sweep {
         repository,
         options,
         lock,
-        needed: needed(repository).await?,
         now: lock.storage_time().await?,
+        began: Instant::now(),
+        time,
         found: Mutex::default(),
     };
-    let (began, folders) = (Instant::now(), folders());
-    let mut left = folders.len();
-    let goes_on = |_: &String| began.elapsed() < time && !sweep.found().failed;
-    let mut swept = stream::iter(folders.into_iter().take_while(goes_on))
-        .map(|folder| sweep.folder(folder))
+    let mut swept = stream::iter(folders(&needed))
+        .map(|folder| sweep.folder(folder, &needed))
         .buffer_unordered(FOLDERS_IN_FLIGHT);
     let mut outcome = Ok(());
     while let Some(folder) = swept.next().await {
-        left -= 1;
         sweep.found().failed |= folder.is_err();
         outcome = outcome.and(folder);
     }
     outcome?;
-    let rest = std::mem::take(&mut sweep.found().garbage);
-    sweep.delete(rest).await?;
+    let outcome = match repository.is_packed() {
+        true => Box::pin(packed::gc::sweep(&sweep, &maps)).await,
+        false => Ok(()),
+    };
+    outcome.and(sweep.delete(1).await)?;
     let mut collected = sweep.found().collected;
-    collected.ended_early = left > 0;
     if !options.dry_run {
         let (storage, grace) = (repository.storage.clone(), options.grace);
         collected.deleted_objects += blocking(move || storage.sweep_unfinished(grace)).await?;
     }
-    Ok(collected)
+    let error = sweep.found().repack_error.take();
+    error.map_or(Ok(collected), Err)
 }
 
 /// A collection at work.
-struct Sweep<'a> {
-    repository: &'a Repository,
-    options: Options,
+pub(crate) struct Sweep<'a> {
+    pub repository: &'a Repository,
+    pub options: Options,
     lock: &'a Lock,
-    needed: Needed,
     now: Time,
+    began: Instant,
+    time: Duration,
     found: Mutex<Found>,
 }
 
@@ -201,6 +213,7 @@ struct Found {
     garbage: Vec<Path>,
     /// No further folder is begun.
     failed: bool,
+    repack_error: Option<BackupError>,
 }
 
 impl Sweep<'_> {
@@ -208,39 +221,88 @@ impl Sweep<'_> {
         self.found.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn folder(&self, folder: String) -> Result<()> {
+    async fn folder(&self, folder: String, needed: &Needed) -> Result<()> {
         let mut listing = self.repository.storage.list(&folder);
-        while let Some(meta) = listing.try_next().await? {
-            if let Some(garbage) = self.judge(meta) {
-                self.delete(garbage).await?;
+        while self.has_time()
+            && let Some(file) = listing.try_next().await?
+        {
+            if let Some((_, id)) = parse_content_name(file.location.as_ref()) {
+                self.judge(&file, needed.may_have(&id)).await?;
             }
         }
         Ok(())
     }
 
-    /// Counts an object; all garbage that was found, if that is enough for a request now.
-    fn judge(&self, meta: ObjectMeta) -> Option<Vec<Path>> {
-        let (_, id) = parse_content_name(meta.location.as_ref())?;
-        let mut found = self.found();
-        let collected = &mut found.collected;
-        if self.needed.may_have(&id) {
-            collected.kept_objects += 1;
-            collected.kept_bytes += meta.size;
-            return None;
-        }
-        let age = (self.now - meta.last_modified).to_std();
-        if age.unwrap_or_default() < self.options.grace {
-            collected.young_objects += 1;
-            return None;
-        }
-        collected.deleted_objects += 1;
-        collected.deleted_bytes += meta.size;
-        found.garbage.push(meta.location);
-        (found.garbage.len() >= DELETIONS).then(|| std::mem::take(&mut found.garbage))
+    pub fn has_time(&self) -> bool {
+        self.is_within(self.time)
     }
 
-    async fn delete(&self, garbage: Vec<Path>) -> Result<()> {
-        if self.options.dry_run || garbage.is_empty() {
+    /// Repacking gets half of the time, which leaves the rest for deletions.
+    pub fn may_repack(&self, files: &[ObjectMeta]) -> bool {
+        let has_failed = self.found().repack_error.is_some();
+        !has_failed && files.iter().all(|file| self.is_old(file)) && self.is_within(self.time / 2)
+    }
+
+    /// The collection goes on, and fails with this error at its end.
+    pub fn stop_repacking(&self, error: BackupError) {
+        self.found().repack_error = Some(error);
+    }
+
+    fn is_within(&self, time: Duration) -> bool {
+        let mut found = self.found();
+        let is_within = self.began.elapsed() < time && !found.failed;
+        found.collected.ended_early |= !is_within;
+        is_within
+    }
+
+    fn is_old(&self, file: &ObjectMeta) -> bool {
+        (self.now - file.last_modified).to_std().unwrap_or_default() >= self.options.grace
+    }
+
+    pub fn keep(&self, bytes: u64) {
+        let collected = &mut self.found().collected;
+        collected.kept_objects += 1;
+        collected.kept_bytes += bytes;
+    }
+
+    /// Counts an object, and queues its deletion if it is old garbage.
+    pub async fn judge(&self, file: &ObjectMeta, is_needed: bool) -> Result<()> {
+        if is_needed {
+            self.keep(file.size);
+        } else if self.is_old(file) {
+            let mut found = self.found();
+            found.collected.deleted_objects += 1;
+            found.collected.deleted_bytes += file.size;
+            found.garbage.push(file.location.clone());
+        } else {
+            self.found().collected.young_objects += 1;
+        }
+        self.delete(DELETIONS).await
+    }
+
+    /// Deletes the objects that one of `bytes` has replaced. That is not postponed, so that
+    /// repacking needs free space for only one pack.
+    pub async fn replace(&self, files: &[ObjectMeta], bytes: u64) -> Result<()> {
+        self.keep(bytes);
+        {
+            let mut found = self.found();
+            let before: u64 = files.iter().map(|file| file.size).sum();
+            found.collected.repacked_objects += 1;
+            found.collected.deleted_bytes += before.saturating_sub(bytes);
+            found
+                .garbage
+                .extend(files.iter().map(|file| file.location.clone()));
+        }
+        self.delete(1).await
+    }
+
+    /// Deletes the queued objects, if there are at least so many.
+    async fn delete(&self, at_least: usize) -> Result<()> {
+        if self.found().garbage.len() < at_least {
+            return Ok(());
+        }
+        let garbage = std::mem::take(&mut self.found().garbage);
+        if self.options.dry_run {
             return Ok(());
         }
         self.lock.check().await?;

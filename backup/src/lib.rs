@@ -11,8 +11,8 @@
 //! - Objects are immutable: data is named by its hash, a manifest by a unique id (B2).
 //! - Repository content is untrusted. Checksums cover header, name and payload, lengths are bounded
 //!   before allocation, and content is hashed again after decompression.
-//! - Memory is bounded: [`IN_FLIGHT_BYTES_MAX`] of segments, both plain and compressed, one page of
-//!   references, and 128 KiB of segment bitmap per TiB.
+//! - Memory is bounded: [`IN_FLIGHT_BYTES_MAX`] of data, both plain and compressed, the references
+//!   of one page, and 128 KiB of segment bitmap per TiB.
 
 pub mod activity;
 mod cluster;
@@ -24,6 +24,7 @@ pub mod image;
 mod location;
 pub mod mirror;
 pub mod nbd;
+mod packed;
 pub mod repository;
 pub mod restore;
 pub mod restore_in_place;

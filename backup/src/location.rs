@@ -37,8 +37,16 @@ impl Location {
     /// # Errors
     /// If the URL or key file is invalid, or as [`Repository::open_or_create`].
     pub async fn open_or_create(&self) -> Result<Repository> {
+        self.open_or_create_as(crate::repository::FORMAT).await
+    }
+
+    /// The same, with the format of a new repository.
+    ///
+    /// # Errors
+    /// Also if there is no such format.
+    pub async fn open_or_create_as(&self, format: u32) -> Result<Repository> {
         let secret = self.secret()?;
-        Repository::open_or_create(self.storage(Absent::Create)?, secret.as_ref()).await
+        Repository::open_or_create_as(self.storage(Absent::Create)?, secret.as_ref(), format).await
     }
 
     fn secret(&self) -> Result<Option<Secret>> {

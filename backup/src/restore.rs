@@ -19,7 +19,7 @@ use nbd_client::client::{Ended, Endpoint, OpenSpec};
 use crate::cluster::{Cluster, wait_open};
 use crate::failure::{Failure, FailureKind as Kind, Result};
 use crate::mirror::receive::zero;
-use crate::repository::reader;
+use crate::repository::reader::{self, Contents};
 use crate::{BackupError, Manifest, Progress, Repository, Silent};
 
 const UNFINISHED: &str =
@@ -95,9 +95,27 @@ pub async fn restore(
     progress: &dyn Progress,
     cancel: impl Future<Output = ()>,
 ) -> Result<pb::Volume> {
-    let create = create_volume(new, cluster, manifest);
-    let write =
-        async |target: &BlockIo| Ok(reader::restore(repository, manifest, target, progress).await?);
+    restore_contents(
+        cluster,
+        &Contents::new(repository, manifest, progress),
+        new,
+        cancel,
+    )
+    .await
+}
+
+/// The same as [`restore`], which allows a salvage.
+///
+/// # Errors
+/// As [`restore`].
+pub async fn restore_contents(
+    cluster: &Cluster,
+    contents: &Contents<'_>,
+    new: &NewVolume,
+    cancel: impl Future<Output = ()>,
+) -> Result<pb::Volume> {
+    let create = create_volume(new, cluster, contents.manifest);
+    let write = async |target: &BlockIo| Ok(contents.write(target).await?);
     fill(cluster, create, write, UNFINISHED, cancel).await
 }
 

@@ -1,7 +1,8 @@
 //! Restore of a backup over an existing volume, which keeps its id, claim and snapshots.
 //!
 //! Invariants:
-//! - Nothing is changed unless the volume is detached and can hold the backup.
+//! - Nothing is changed unless the volume is detached and can hold the backup, and all of the
+//!   backup's objects exist.
 //! - From then on the volume is unusable until a restore or a revert completes. It is never deleted.
 
 use ashlar_platform::os::random::request_id;
@@ -10,11 +11,11 @@ use ashlar_proto::rpc::metadata as pb;
 use nbd_client::block_io::BlockIo;
 use nbd_client::client::Ended;
 
+use crate::Manifest;
 use crate::cluster::Cluster;
 use crate::failure::{Failure, FailureKind as Kind, Result};
-use crate::repository::reader;
+use crate::repository::reader::Contents;
 use crate::restore::{finish, write_volume};
-use crate::{Manifest, Progress, Repository};
 
 const UNFINISHED: &str = "the volume is unusable until a restore or a snapshot revert completes";
 /// Labels that tell a node how to read a volume.
@@ -30,13 +31,12 @@ const FORMAT_LABELS: [&str; 3] = [
 /// If the backup does not fit, the volume is in use, the transfer fails or `cancel` completes.
 pub async fn restore_in_place(
     cluster: &Cluster,
-    repository: &Repository,
-    manifest: &Manifest,
+    contents: &Contents<'_>,
     volume: &pb::Volume,
-    progress: &dyn Progress,
     cancel: impl Future<Output = ()>,
 ) -> Result<pb::Volume> {
-    check_fits(manifest, volume)?;
+    check_fits(contents.manifest, volume)?;
+    contents.check().await?;
     let client = ClientId::generate();
     // First, so that a machine without io_uring changes nothing.
     let host = cluster.block_host(client)?;
@@ -49,8 +49,7 @@ pub async fn restore_in_place(
         c.begin_revert(q).await
     });
     let volume = begun.await?;
-    let write =
-        async |target: &BlockIo| Ok(reader::restore(repository, manifest, target, progress).await?);
+    let write = async |target: &BlockIo| Ok(contents.write(target).await?);
     let finished = match write_volume(host, &volume, write, cancel).await {
         (Ok(()), Ended::Closed { epoch }) => finish(&volume, client, epoch, cluster).await,
         (Ok(()), ended) => Err(Failure::new(

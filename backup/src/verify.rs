@@ -3,21 +3,25 @@
 //! Invariants:
 //! - A backup is intact if its manifest, pages and segments exist and, with `deep`, match their
 //!   hashes.
-//! - Each object is read once. Memory: 40 to 85 bytes per referenced segment.
+//! - Each object is read once. Memory: 40 to 85 bytes per referenced segment of format 1.
 //! - Verification takes no lock. Objects of a concurrently deleted backup do not count as missing.
+
+mod share;
 
 use std::collections::{HashMap, HashSet};
 
 use futures::{StreamExt as _, TryStreamExt as _};
 
+pub(crate) use self::share::Share;
 use crate::error::{BackupError, Result};
+use crate::packed::{self, folder::PackId};
 use crate::repository::Repository;
-use crate::repository::codec::{HEADER_BYTES, Kind};
+use crate::repository::codec::Kind;
 use crate::repository::id::ContentId;
 use crate::repository::lock::{Lock, Purpose};
 use crate::repository::manifest::{Manifest, content_name, parse_content_name, parse_object_name};
-use crate::repository::reader;
-use crate::{Progress, in_flight};
+use crate::repository::{has_payload, reader};
+use crate::{Progress, Silent, in_flight};
 
 /// What is wrong with an object.
 #[derive(Debug)]
@@ -57,6 +61,32 @@ pub async fn verify(
         Some(names) => names,
         None => repository.manifest_names().await?,
     };
+    let share = if deep { Share::ALL } else { Share::NONE };
+    verify_share(repository, names, share, progress).await
+}
+
+/// Fails if an object of the backup is missing, or is suspect and corrupt.
+pub(crate) async fn check_complete(repository: &Repository, manifest: &Manifest) -> Result<()> {
+    let mut report = verify_share(
+        repository,
+        vec![manifest.object_name()],
+        Share::NONE,
+        &Silent,
+    )
+    .await?;
+    report
+        .problems
+        .pop()
+        .map_or(Ok(()), |problem| Err(problem.error))
+}
+
+/// Checks that all objects exist, and reads the suspect ones and a share of the others.
+pub(crate) async fn verify_share(
+    repository: &Repository,
+    names: Vec<String>,
+    share: Share,
+    progress: &dyn Progress,
+) -> Result<Report> {
     let mut report = Report {
         backups: names.len(),
         ..Report::default()
@@ -76,23 +106,58 @@ pub async fn verify(
             }
         }
     }
+    let (newer, older): (Vec<_>, Vec<_>) = manifests.into_iter().partition(Manifest::is_packed);
+    if !older.is_empty() {
+        Box::pin(verify_segments(
+            repository,
+            &older,
+            share,
+            progress,
+            &mut report,
+        ))
+        .await?;
+    }
+    if !newer.is_empty() {
+        Box::pin(packed::verify::verify(
+            repository,
+            &newer,
+            share,
+            progress,
+            &mut report,
+        ))
+        .await?;
+    }
+    report.problems.sort_by(|a, b| a.object.cmp(&b.object));
+    Ok(report)
+}
+
+async fn verify_segments(
+    repository: &Repository,
+    manifests: &[Manifest],
+    share: Share,
+    progress: &dyn Progress,
+    report: &mut Report,
+) -> Result<()> {
     let mut bad: HashMap<ContentId, ()> = HashMap::new();
-    let needed = pages(repository, &manifests, &mut report, &mut bad).await?;
+    let mut needed = pages(repository, manifests, report, &mut bad).await?;
     report.objects += needed.len() as u64;
-    let segments = if deep {
-        read_all(repository, needed, progress).await?
-    } else {
-        look_for(repository, needed).await?
+    let suspects = repository.suspects().await?;
+    let to_read = match share {
+        Share::ALL => std::mem::take(&mut needed),
+        _ => needed
+            .extract_if(|id, _| share.includes(id.bytes()) || suspects.contains(id))
+            .collect(),
     };
+    let mut segments = look_for(repository, needed).await?;
+    segments.extend(read_all(repository, to_read, progress).await?);
     for (id, error) in segments {
         bad.insert(id, ());
         report.note(content_name(Kind::Segment, id), error)?;
     }
-    report.problems.sort_by(|a, b| a.object.cmp(&b.object));
     if !bad.is_empty() {
         let losses = repository.losses().await?;
         let mut needed = HashSet::new();
-        for manifest in &manifests {
+        for manifest in manifests {
             let needs = needed_of(repository, manifest, &bad).await?;
             // Looked for last: reading takes hours, in which backups are deleted, and their garbage is collected.
             let name = manifest.object_name();
@@ -114,7 +179,38 @@ pub async fn verify(
             .filter(|p| parse_content_name(&p.object).is_some());
         report.is_news |= content.any(is_there);
     }
-    Ok(report)
+    Ok(())
+}
+
+/// Records the objects of a report as suspect, so that the next backup repairs them (B8). It deletes
+/// nothing, and needs no lock. A loss record costs a full read of every volume, so known suspects
+/// get another only `again`.
+pub(crate) async fn mark_suspects(
+    repository: &Repository,
+    report: &Report,
+    again: bool,
+) -> Result<()> {
+    mark_packs(repository, report).await?;
+    let known = repository.suspects().await?;
+    let names = report.problems.iter().map(|problem| problem.object.clone());
+    let names: Vec<_> = names
+        .filter(|name| {
+            parse_content_name(name).is_some_and(|(_, id)| again || !known.contains(&id))
+        })
+        .collect();
+    match names.is_empty() {
+        true => Ok(()),
+        false => repository.note_loss(&names).await,
+    }
+}
+
+async fn mark_packs(repository: &Repository, report: &Report) -> Result<()> {
+    for problem in &report.problems {
+        if let Some((folder, pack)) = PackId::of(&problem.object) {
+            folder.mark_suspect(repository, pack).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Deletes the pages and segments that were found to be damaged, if they still are. What is lost is noted, so that the next backup of
@@ -122,9 +218,12 @@ pub async fn verify(
 ///
 /// What cannot be healed is noted once: it is to cost one full backup, not one after each look.
 ///
+/// A corrupt pack is marked as suspect instead, because it may have intact blocks.
+///
 /// # Errors
 /// Somebody works on the repository, or the storage failed.
 pub async fn delete_damaged(repository: &Repository, report: &Report) -> Result<usize> {
+    mark_packs(repository, report).await?;
     let is_lost =
         |e: &BackupError| matches!(e, BackupError::Damaged { .. } | BackupError::Missing(_));
     let lost: Vec<_> = report
@@ -222,9 +321,11 @@ async fn look_for(
 ) -> Result<Vec<(ContentId, BackupError)>> {
     let mut missing = needed;
     let mut listing = repository.storage.list("data/");
-    while let Some(meta) = listing.try_next().await? {
+    while !missing.is_empty()
+        && let Some(meta) = listing.try_next().await?
+    {
         if let Some((_, id)) = parse_content_name(meta.location.as_ref())
-            && meta.size > HEADER_BYTES as u64
+            && has_payload(&meta)
         {
             missing.remove(&id);
         }

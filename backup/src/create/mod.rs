@@ -7,16 +7,18 @@
 
 pub(crate) mod plan;
 pub(crate) mod snapshots;
+mod source;
 
 use std::time::{Duration, Instant};
 
-use ashlar_proto::ids::ClientId;
+use ashlar_proto::ids::{ClientId, SnapshotId};
 use ashlar_proto::rpc::metadata as pb;
 use nbd_client::block_io::BlockIo;
 use nbd_client::client::{Ended, Endpoint, OpenSpec};
 
 pub use self::plan::Base;
 use self::plan::Planned;
+use self::source::SnapshotSource;
 use crate::cluster::{Cluster, wait_open};
 use crate::failure::{Failure, FailureKind as Kind, Result};
 use crate::repository::writer::{self, Plan};
@@ -155,14 +157,32 @@ impl Backup<'_> {
         plan: Plan,
     ) -> Result<Manifest> {
         let (cluster, repository, progress) = (self.cluster, self.repository, self.progress);
-        let confirm = async || check_no_promotion(cluster, snapshot, promotions(before)).await;
         // A volume that was never attached has no replicas to open.
-        if plan.reads_nothing(plan::geometry(repository, snapshot)) {
-            return Ok(writer::backup_if(repository, &NoData, plan, progress, confirm).await?);
+        let is_empty = plan.reads_nothing(plan::geometry(repository, snapshot))
+            && plan
+                .base
+                .iter()
+                .flat_map(|base| &base.pages)
+                .all(String::is_empty);
+        let source = SnapshotSource {
+            cluster,
+            snapshot,
+            promotions: promotions(before),
+            io: if is_empty {
+                None
+            } else {
+                Some(open(cluster, snapshot).await?)
+            },
+            base: plan
+                .base
+                .as_ref()
+                .map(|base| SnapshotId(base.origin.snapshot_id.into_bytes())),
+            changes: Default::default(),
+        };
+        let result = writer::backup(repository, &source, plan, progress).await;
+        if let Some(io) = source.io {
+            close(io, snapshot).await;
         }
-        let source = open(cluster, snapshot).await?;
-        let result = writer::backup_if(repository, &source, plan, progress, confirm).await;
-        close(source, snapshot).await;
         Ok(result?)
     }
 
@@ -190,18 +210,6 @@ impl Backup<'_> {
             let id = newest.backup_id;
             Failure::from(error).context(&format!("backup {id} is complete, but retention failed"))
         })
-    }
-}
-
-/// The source of a plan that reads nothing.
-struct NoData;
-
-#[async_trait::async_trait]
-impl writer::Source for NoData {
-    async fn read(&self, _offset: u64, _length: u32) -> std::io::Result<bytes::Bytes> {
-        Err(std::io::Error::other(
-            "unexpected read of an empty snapshot",
-        ))
     }
 }
 

@@ -16,7 +16,7 @@ use crate::failure::{Failure, FailureKind as Kind, Result};
 use crate::repository::manifest::{Geometry, Origin};
 use crate::repository::segments::SegmentSet;
 use crate::repository::writer::{Plan, Reading};
-use crate::{Manifest, Repository};
+use crate::{Manifest, Repository, verify};
 
 /// The backup from which unchanged segments are reused without reading them.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
@@ -50,9 +50,16 @@ pub(super) async fn plan(
     backups.retain(|m| m.may_be_base(&losses));
     let is_same = |m: &&Manifest| m.origin.snapshot_id == origin.snapshot_id;
     if is_auto && let Some(same) = backups.iter().rfind(is_same) {
-        return Ok(Planned::Exists(Box::new(same.clone())));
+        match verify::check_complete(repository, same).await {
+            Ok(()) => return Ok(Planned::Exists(Box::new(same.clone()))),
+            Err(error) if error.is_damage() => {
+                tracing::warn!("{error}; backing the snapshot up again")
+            }
+            Err(error) => return Err(error.into()),
+        }
     }
     let base = choose_base(&options.base, cluster, snapshot, &origin, &backups).await?;
+    let base = base.filter(|base| base.is_packed() == repository.is_packed());
     let geometry = geometry(repository, snapshot);
     geometry.check().map_err(|e| Failure::new(Kind::Usage, e))?;
     let (base, read) = match changed(cluster, origin.snapshot_id, base.as_ref(), geometry).await {

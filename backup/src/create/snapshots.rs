@@ -137,7 +137,15 @@ pub(super) async fn delete_orphaned(
         let Some(newest) = newest_settled(&snapshots, taken, &saved) else {
             continue;
         };
-        if is_saved(newest, &saved) {
+        let backup = backups
+            .iter()
+            .rfind(|m| m.origin.snapshot_id.as_bytes()[..] == newest.snapshot_id);
+        if is_saved(newest, &saved)
+            && let Some(backup) = backup
+            && crate::verify::check_complete(repository, backup)
+                .await
+                .is_ok()
+        {
             let ids = snapshots.into_iter().map(|s| s.snapshot_id);
             delete(cluster, ids.collect()).await?;
             continue;

@@ -1,4 +1,4 @@
-//! Export of a snapshot to an image.
+//! Export of a snapshot or a backup to an image.
 //!
 //! Invariant: a new file gets its name only when it is complete and durable, and replaces nothing.
 
@@ -14,6 +14,7 @@ use uuid::Uuid;
 use super::{Image, Transfer, failure, geometry};
 use crate::create::{self, plan, snapshots};
 use crate::failure::{Failure, FailureKind as Kind, Result};
+use crate::repository::reader::Contents;
 use crate::repository::writer::Source;
 use crate::{Cluster, Progress};
 
@@ -69,14 +70,59 @@ pub async fn export(
     progress: &dyn Progress,
     cancel: impl Future<Output = ()>,
 ) -> Result<()> {
+    let fill = async |image: &Image| copy(cluster, snapshot, image, progress).await;
+    write_to(destination, snapshot.size_bytes, fill, cancel).await
+}
+
+/// Restores a backup to an image. It needs no cluster.
+///
+/// # Errors
+/// If the backup is unreadable, the destination is too small or fails, or `cancel` completes.
+pub async fn export_backup(
+    contents: &Contents<'_>,
+    destination: Destination,
+    cancel: impl Future<Output = ()>,
+) -> Result<()> {
+    let size_bytes = contents.manifest.size_bytes;
+    let overwrites = matches!(destination, Destination::Existing(_));
+    let fill = async |target: &Image| {
+        if overwrites {
+            contents.check().await?;
+            if !target.punch_hole(size_bytes).await {
+                let old_data = &target.data(size_bytes).await?;
+                let zeros = Transfer {
+                    geometry: geometry(size_bytes),
+                    source: None,
+                    target,
+                    old_data,
+                };
+                zeros.run(contents.progress).await?;
+            }
+        }
+        Ok(contents.write(target).await?)
+    };
+    write_to(destination, size_bytes, fill, cancel).await
+}
+
+async fn write_to(
+    destination: Destination,
+    needed: u64,
+    fill: impl AsyncFnOnce(&Image) -> Result<()>,
+    cancel: impl Future<Output = ()>,
+) -> Result<()> {
     let write = async {
         match destination {
-            Destination::Existing(image) => copy(cluster, snapshot, &image, progress).await,
+            Destination::Existing(image) if image.size_bytes() < needed => {
+                let found = image.size_bytes();
+                let message =
+                    format!("the destination has {found} bytes, but the volume has {needed}");
+                Err(Failure::new(Kind::Conflict, message))
+            }
+            Destination::Existing(image) => fill(&image).await,
             Destination::NewFile(path) => {
                 let failed = |error| failure(&format!("create {}", path.display()), &error);
-                let (image, temporary) =
-                    create_beside(&path, snapshot.size_bytes).map_err(failed)?;
-                copy(cluster, snapshot, &image, progress).await?;
+                let (image, temporary) = create_beside(&path, needed).map_err(failed)?;
+                fill(&image).await?;
                 publish(temporary, &path).map_err(failed)
             }
         }
@@ -93,11 +139,7 @@ async fn copy(
     target: &Image,
     progress: &dyn Progress,
 ) -> Result<()> {
-    let (needed, found) = (snapshot.size_bytes, target.size_bytes());
-    if found < needed {
-        let message = format!("the destination has {found} bytes, but the volume has {needed}");
-        return Err(Failure::new(Kind::Conflict, message));
-    }
+    let needed = snapshot.size_bytes;
     let before = create::view(cluster, snapshot).await?;
     let id = Uuid::from_slice(&snapshot.snapshot_id).unwrap_or_default();
     let data = plan::changed(cluster, id, None, geometry(needed)).await?;

@@ -4,11 +4,10 @@ use ashlar_proto::rpc::metadata as pb;
 use nbd_client::block_io::BlockIo;
 use uuid::Uuid;
 
-use super::{Image, Transfer, failure, geometry};
+use super::{Image, Transfer, geometry};
 use crate::failure::{Failure, FailureKind as Kind, Result};
 use crate::repository::manifest::BLOCK_BYTES;
 use crate::repository::segments::SegmentSet;
-use crate::repository::writer::Source as _;
 use crate::restore::{NewVolume, create_restoring, fill};
 use crate::{Cluster, Progress};
 
@@ -16,42 +15,6 @@ use crate::{Cluster, Progress};
 const LABEL: &str = "ashlar.io/import";
 const UNFINISHED: &str =
     "delete the incomplete volume with `ashlar volume delete`, and import again";
-
-/// The first bytes of formats that are easily mistaken for raw images.
-const CONTAINERS: [(&[u8], &str); 7] = [
-    (b"QFI\xfb", "qcow2"),
-    (b"KDMV", "VMDK"),
-    (b"vhdxfile", "VHDX"),
-    (b"conectix", "VHD"),
-    (b"\x1f\x8b\x08", "gzip"),
-    (b"\xfd7zXZ\0", "xz"),
-    (b"\x28\xb5\x2f\xfd", "zstd"),
-];
-
-impl Image {
-    /// Checks that the image does not start like a known container or archive.
-    ///
-    /// # Errors
-    /// If it does, or is unreadable.
-    pub async fn check_raw(&self) -> Result<()> {
-        if self.size_bytes() == 0 {
-            return Ok(());
-        }
-        let start = self.read(0, BLOCK_BYTES as u32).await;
-        let start = start.map_err(|error| failure("read the image", &error))?;
-        match CONTAINERS
-            .iter()
-            .find(|(magic, _)| start.starts_with(magic))
-        {
-            None => Ok(()),
-            Some((_, format)) => {
-                let message = format!("the image is in {format} format, not raw");
-                let hint = "convert or decompress it, serve it with qemu-nbd, or add --raw to copy it as it is";
-                Err(Failure::new(Kind::Usage, message).hint(hint))
-            }
-        }
-    }
-}
 
 /// Copies an image into a new volume, and returns that. `new.pool` is required.
 ///

@@ -7,7 +7,9 @@
 //! - Holes are not read, and zeros are written only over old data.
 
 mod export;
+mod formats;
 mod import;
+mod qemu;
 mod raw;
 
 use std::io;
@@ -15,8 +17,9 @@ use std::io;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 
-pub use self::export::{Destination, export, export_volume};
+pub use self::export::{Destination, export, export_backup, export_volume};
 pub use self::import::import;
+pub use self::qemu::VirtualDisk;
 pub use self::raw::Image;
 use crate::failure::{Failure, FailureKind as Kind, Result};
 use crate::repository::SEGMENT_BYTES;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use rustix::fs::OFlags;
+use rustix::fs::{FallocateFlags, OFlags, fallocate};
 use rustix::io::Errno;
 
 use super::{failure, geometry};
@@ -45,7 +45,13 @@ impl Image {
     }
 
     async fn connect(url: &str) -> io::Result<Self> {
-        let client = tokio::time::timeout(CONNECT_TIMEOUT, NbdClient::connect_url(url)).await??;
+        Self::of_export(NbdClient::connect_url(url)).await
+    }
+
+    pub(super) async fn of_export(
+        connect: impl Future<Output = io::Result<NbdClient>>,
+    ) -> io::Result<Self> {
+        let client = tokio::time::timeout(CONNECT_TIMEOUT, connect).await??;
         Ok(Self {
             size_bytes: client.size_bytes(),
             backend: Backend::Nbd(client),
@@ -82,6 +88,17 @@ impl Image {
     /// Its size, which need not be a whole number of blocks.
     pub fn size_bytes(&self) -> u64 {
         self.size_bytes
+    }
+
+    /// Zeroes the first bytes without writing them. Returns `false` if the image does not support that.
+    pub(super) async fn punch_hole(&self, length: u64) -> bool {
+        let (Backend::File(file) | Backend::Device(file)) = &self.backend else {
+            return false;
+        };
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        on_file(file, move |file| Ok(fallocate(file, flags, 0, length)?))
+            .await
+            .is_ok()
     }
 
     /// The segments within the first `size_bytes` that may hold data.

@@ -14,6 +14,8 @@
 //! - A nonce is a keyed hash of name and content, so it repeats only for the same message.
 //! - In an encrypted repository, only the description may be unencrypted.
 
+use std::cell::RefCell;
+
 use chacha20poly1305::aead::{Aead as _, KeyInit as _, Payload};
 use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 
@@ -28,11 +30,15 @@ pub const FORMAT: u8 = 1;
 /// Length of the header.
 pub const HEADER_BYTES: usize = 72;
 /// What the cipher adds.
-const TAG_BYTES: usize = 16;
+pub(crate) const TAG_BYTES: usize = 16;
 /// Bytes of a nonce.
-const NONCE_BYTES: usize = 24;
-/// Level of zstd: its own default.
-const ZSTD_LEVEL: i32 = 3;
+pub(crate) const NONCE_BYTES: usize = 24;
+
+thread_local! {
+    // Creating a context costs more than compressing a block. The level is zstd's default, 3.
+    static COMPRESSOR: RefCell<zstd::bulk::Compressor<'static>> = RefCell::default();
+    static DECOMPRESSOR: RefCell<zstd::bulk::Decompressor<'static>> = RefCell::default();
+}
 
 /// What an object is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -89,7 +95,7 @@ pub enum Compression {
 }
 
 impl Compression {
-    fn code(self) -> u8 {
+    pub(crate) fn code(self) -> u8 {
         match self {
             Self::None => 0,
             Self::Zstd => 1,
@@ -97,7 +103,7 @@ impl Compression {
         }
     }
 
-    fn of_code(code: u8) -> std::result::Result<Self, Damage> {
+    pub(crate) fn of_code(code: u8) -> std::result::Result<Self, Damage> {
         match code {
             0 => Ok(Self::None),
             1 => Ok(Self::Zstd),
@@ -107,21 +113,27 @@ impl Compression {
     }
 
     /// Packed content, if that is shorter.
-    fn pack(self, plain: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn pack(self, plain: &[u8]) -> Option<Vec<u8>> {
         let packed = match self {
             Self::None => return None,
             // A failure to pack costs space, not the backup.
-            Self::Zstd => zstd::bulk::compress(plain, ZSTD_LEVEL).ok()?,
+            Self::Zstd => COMPRESSOR.with_borrow_mut(|c| c.compress(plain)).ok()?,
             Self::Lz4 => lz4_flex::block::compress(plain),
         };
         (packed.len() < plain.len()).then_some(packed)
     }
 
     /// Content of exactly `length` bytes, which the caller has checked against a limit.
-    fn unpack(self, payload: &[u8], length: usize) -> std::result::Result<Vec<u8>, Damage> {
+    pub(crate) fn unpack(
+        self,
+        payload: &[u8],
+        length: usize,
+    ) -> std::result::Result<Vec<u8>, Damage> {
         let plain = match self {
             Self::None => payload.to_vec(),
-            Self::Zstd => zstd::bulk::decompress(payload, length).map_err(|_| Damage::Unpack)?,
+            Self::Zstd => DECOMPRESSOR
+                .with_borrow_mut(|d| d.decompress(payload, length))
+                .map_err(|_| Damage::Unpack)?,
             Self::Lz4 => {
                 let mut plain = vec![0; length];
                 let found = lz4_flex::block::decompress_into(payload, &mut plain)
@@ -157,6 +169,36 @@ impl Codec {
         hasher.update(&[kind as u8]);
         hasher.update(plain);
         ContentId::new(*hasher.finalize().as_bytes())
+    }
+
+    /// The bytes that encryption adds to a message.
+    pub(crate) fn tag_bytes(&self) -> usize {
+        self.keys.as_ref().map_or(0, |_| TAG_BYTES)
+    }
+
+    /// Encrypts a block of a pack, if there is a key. It ends with [`Self::tag_bytes`] of space, and
+    /// the nonce must be unique.
+    pub(crate) fn encrypt_block(&self, nonce: [u8; NONCE_BYTES], block: &mut [u8]) -> Result<()> {
+        if let Some(keys) = &self.keys {
+            let sealed = XChaCha20Poly1305::new((&keys.encryption).into())
+                .encrypt(&XNonce::from(nonce), &block[..block.len() - TAG_BYTES])
+                .map_err(|_| BackupError::Mismatch("a block cannot be encrypted".into()))?;
+            block.copy_from_slice(&sealed);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn decrypt_block(
+        &self,
+        nonce: [u8; NONCE_BYTES],
+        stored: &[u8],
+    ) -> std::result::Result<Vec<u8>, Damage> {
+        let Some(keys) = &self.keys else {
+            return Ok(stored.to_vec());
+        };
+        XChaCha20Poly1305::new((&keys.encryption).into())
+            .decrypt(&XNonce::from(nonce), stored)
+            .map_err(|_| Damage::Cipher)
     }
 
     /// The object of content that is to be stored under a name.

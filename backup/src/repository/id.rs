@@ -24,6 +24,11 @@ impl ContentId {
         &self.0
     }
 
+    /// The first 8 bytes, for sets of millions of ids.
+    pub(crate) fn prefix(&self) -> u64 {
+        u64::from_be_bytes(std::array::from_fn(|index| self.0[index]))
+    }
+
     /// Whether it stands for zeros.
     pub fn is_nothing(&self) -> bool {
         *self == Self::NOTHING

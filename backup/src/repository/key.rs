@@ -6,6 +6,7 @@
 //! - KDF parameters are untrusted, and are bounded before allocation.
 
 use std::fmt;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use ashlar_platform::input::file;
@@ -50,6 +51,15 @@ impl Secret {
             reason,
         };
         let content = file::read(path, FILE_BYTES_MAX).map_err(|e| wrong(e.to_string()))?;
+        if path
+            .metadata()
+            .is_ok_and(|file| file.is_file() && file.mode() & 0o004 != 0)
+        {
+            tracing::warn!(
+                "every user can read the key file {0}; run `chmod o-r {0}`",
+                path.display()
+            );
+        }
         Self::parse(&content).map_err(wrong)
     }
 
@@ -159,7 +169,19 @@ impl Keys {
         };
         let master = match (spec.derivation.as_str(), secret) {
             ("raw", _) => master(spec, &Secret::Raw(secret.raw().ok_or_else(wrong)?))?,
-            ("argon2id", Secret::Passphrase(_)) => master(spec, secret)?,
+            ("argon2id", Secret::Passphrase(words)) => {
+                let mut found = master(spec, secret)?;
+                for other in spellings(words) {
+                    if key_id(&found) != spec.key_id {
+                        found = master(spec, &Secret::Passphrase(other))?;
+                    }
+                }
+                found
+            }
+            // A passphrase that ends with a tab or blank lines, in a file of 32 bytes.
+            ("argon2id", Secret::Raw(bytes)) => {
+                return Self::open(spec, &Secret::Passphrase(bytes.to_vec()));
+            }
             _ => return Err(wrong()),
         };
         if key_id(&master) != spec.key_id {
@@ -175,6 +197,15 @@ impl Keys {
             names: blake3::derive_key("ashlar backup 1: names", master),
         }
     }
+}
+
+/// The same passphrase with other trailing white space: none, or what an editor easily adds. The key
+/// id decides among them.
+fn spellings(words: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+    let endings = ["", " ", "\n", "\r\n", "\t"].into_iter();
+    endings
+        .map(|end| [words.trim_ascii_end(), end.as_bytes()].concat())
+        .filter(move |other| other != words)
 }
 
 /// The key of the names of content in a repository without encryption.
@@ -244,6 +275,33 @@ mod tests {
             }
         }
         assert!(Secret::parse(b"short\n").is_err());
+    }
+
+    #[test]
+    fn trailing_white_space_on_either_side_opens_the_repository() {
+        let secret = |end: &str| {
+            Secret::parse(format!("a passphrase of 30 characters.{end}").as_bytes()).unwrap()
+        };
+        for (created, opened) in [
+            ("", " \t\r\n\n"),
+            (" \n", "\n"),
+            ("\n", "\n\n"),
+            ("   ", "   "),
+        ] {
+            let mut spec = KeySpec {
+                derivation: "argon2id".into(),
+                salt: "00".repeat(16),
+                memory_kib: 8,
+                passes: 1,
+                key_id: String::new(),
+            };
+            spec.key_id = key_id(&master(&spec, &secret(created)).unwrap());
+            assert!(
+                Keys::open(&spec, &secret(opened)).is_ok(),
+                "{created:?} {opened:?}"
+            );
+            assert!(Keys::open(&spec, &secret("x")).is_err());
+        }
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Backup manifests. A manifest references pages, which reference segments.
+//! Backup manifests. A manifest references pages, which reference segments. In format 2 it
+//! references a map for each page instead.
 //!
 //! Invariants:
 //! - A backup references every non-zero segment of its volume, and needs no other backup (B3).
@@ -12,10 +13,11 @@ use uuid::Uuid;
 use super::codec::{Compression, Kind};
 use super::id::ContentId;
 use crate::error::{BackupError, Damage, Result};
+use crate::packed;
 
 /// Segments of a page.
 pub const PAGE_SEGMENTS: u64 = 4096;
-/// The format of manifests that is written.
+/// The format of manifests whose pages reference segments.
 pub const FORMAT: u32 = 1;
 /// Volumes are multiples of it.
 pub const BLOCK_BYTES: u64 = 4096;
@@ -86,6 +88,10 @@ impl Manifest {
         losses.is_subset(&self.losses)
     }
 
+    pub(crate) fn is_packed(&self) -> bool {
+        self.format == packed::FORMAT
+    }
+
     /// Its object's name.
     pub fn object_name(&self) -> String {
         object_name(self.origin.volume_id, self.backup_id)
@@ -150,11 +156,11 @@ impl Manifest {
         let damaged =
             |e: serde_json::Error| BackupError::damaged(name, Damage::Nonsense(e.to_string()));
         let Format { format } = serde_json::from_slice(text).map_err(damaged)?;
-        if format > FORMAT {
+        if format > packed::FORMAT {
             return Err(BackupError::TooNew {
                 name: name.to_owned(),
                 found: format,
-                known: FORMAT,
+                known: packed::FORMAT,
             });
         }
         let manifest: Self = serde_json::from_slice(text).map_err(damaged)?;
@@ -268,6 +274,12 @@ impl Geometry {
     pub fn segments_of(&self, page: u64) -> std::ops::Range<u64> {
         let first = page * PAGE_SEGMENTS;
         first..(first + PAGE_SEGMENTS).min(self.segments())
+    }
+
+    /// The bytes of the volume that a page covers.
+    pub(crate) fn span(&self, page: u64) -> std::ops::Range<u64> {
+        let segments = self.segments_of(page);
+        self.offset(segments.start)..self.offset(segments.end).min(self.size_bytes)
     }
 
     /// Where a segment begins.

@@ -1,7 +1,8 @@
 //! A backup repository: its description, and access to its objects.
 //!
-//! Invariant: the description is written once, so an open repository stays valid.
+//! Invariant: only an upgrade changes the description, and only its format, so an open repository stays valid.
 
+mod bucket;
 pub mod codec;
 pub mod id;
 pub mod key;
@@ -9,6 +10,7 @@ pub mod lock;
 pub mod manifest;
 pub mod reader;
 mod s3;
+mod segment_writer;
 pub mod segments;
 pub mod storage;
 pub mod writer;
@@ -25,6 +27,7 @@ use uuid::Uuid;
 use self::codec::{Codec, Compression, Kind};
 use self::id::ContentId;
 use self::key::{KeySpec, Keys, Secret};
+use self::lock::{Lock, Purpose};
 use self::manifest::{
     Geometry, Manifest, Page, content_name, page_to_bytes, parse_object_name, parse_page,
 };
@@ -35,8 +38,10 @@ use crate::error::{BackupError, Damage, Result};
 pub const DESCRIPTION: &str = "ashlar-repository";
 /// Where it is noted that content was found lost or damaged.
 const LOSSES: &str = "losses";
-/// The format of repositories that is written.
-const FORMAT: u32 = 1;
+/// Size limit of a loss record.
+const LOSS_BYTES_MAX: usize = 64 << 20;
+/// The newest format, which new repositories get by default.
+pub const FORMAT: u32 = crate::packed::FORMAT;
 /// Segments of a new repository: 1 MiB.
 pub const SEGMENT_BYTES: u32 = 1024 * 1024;
 /// Manifests or pages that are read at the same time: most are small, and each costs a round trip.
@@ -55,6 +60,14 @@ pub struct Description {
     pub segment_bytes: u32,
     /// How its key is made; absent without encryption.
     pub key: Option<KeySpec>,
+}
+
+impl Description {
+    fn encode(&self) -> Result<Vec<u8>> {
+        let text =
+            serde_json::to_vec_pretty(self).map_err(|e| BackupError::Worker(e.to_string()))?;
+        Codec::new(None).encode(Kind::Repository, DESCRIPTION, &text, Compression::None)
+    }
 }
 
 /// An open repository.
@@ -100,6 +113,14 @@ impl Repository {
     /// As [`Repository::open`]; or it cannot be made; or backups are there whose description is gone. Another one would have
     /// another salt, and hide that they need their own.
     pub async fn open_or_create(storage: Storage, secret: Option<&Secret>) -> Result<Self> {
+        Self::open_or_create_as(storage, secret, FORMAT).await
+    }
+
+    pub(crate) async fn open_or_create_as(
+        storage: Storage,
+        secret: Option<&Secret>,
+        format: u32,
+    ) -> Result<Self> {
         match Self::open(storage.clone(), secret).await {
             Err(BackupError::NoRepository(_)) => {}
             other => return other,
@@ -110,10 +131,10 @@ impl Repository {
                 storage.url()
             )));
         }
-        Self::create(storage, secret, SEGMENT_BYTES).await
+        Self::create_as(storage, secret, SEGMENT_BYTES, format).await
     }
 
-    /// Makes a repository, or opens the one that somebody else makes in the same moment.
+    /// Creates a repository of format 1, or opens the one that another process creates concurrently.
     ///
     /// # Errors
     /// As [`Repository::open`], or it cannot be made.
@@ -122,22 +143,60 @@ impl Repository {
         secret: Option<&Secret>,
         segment_bytes: u32,
     ) -> Result<Self> {
+        Self::create_as(storage, secret, segment_bytes, 1).await
+    }
+
+    async fn create_as(
+        storage: Storage,
+        secret: Option<&Secret>,
+        segment_bytes: u32,
+        format: u32,
+    ) -> Result<Self> {
+        if !(1..=FORMAT).contains(&format) {
+            return Err(BackupError::Mismatch(format!(
+                "there is no repository format {format}"
+            )));
+        }
         let description = Description {
-            format: FORMAT,
+            format,
             repository_id: Uuid::new_v4(),
             created_unix_ms: now_unix_ms(),
             segment_bytes,
             key: secret.map(Keys::create).transpose()?.map(|(spec, _)| spec),
         };
-        let text = serde_json::to_vec_pretty(&description)
-            .map_err(|e| BackupError::Worker(e.to_string()))?;
-        let object =
-            Codec::new(None).encode(Kind::Repository, DESCRIPTION, &text, Compression::None)?;
         // Some storages put it over one that is there, although they are asked not to.
         if storage.head(DESCRIPTION).await?.is_none() {
-            storage.put_new(DESCRIPTION, object).await?;
+            storage.put_new(DESCRIPTION, description.encode()?).await?;
         }
         Self::open(storage, secret).await
+    }
+
+    /// Switches new backups to the newest format. Existing backups stay as they are, but older
+    /// programs can no longer open the repository.
+    ///
+    /// # Errors
+    /// If another operation holds a lock, or the store fails.
+    pub async fn upgrade(&mut self) -> Result<()> {
+        if self.description.format == FORMAT {
+            return Ok(());
+        }
+        let description = Description {
+            format: FORMAT,
+            ..self.description.clone()
+        };
+        let lock = Lock::take(&self.storage, &self.codec, Purpose::Gc, "upgrade", false).await?;
+        let write = async {
+            self.check_description().await?;
+            self.storage.put(DESCRIPTION, description.encode()?).await
+        };
+        write.await.and(lock.release().await)?;
+        self.description = description;
+        Ok(())
+    }
+
+    /// Whether new backups use format 2.
+    pub(crate) fn is_packed(&self) -> bool {
+        self.description.format == crate::packed::FORMAT
     }
 
     /// Makes sure that the description is still the one that was opened. Where a storage puts over what is there, it may be that of somebody
@@ -273,6 +332,28 @@ impl Repository {
         Ok(ids.map(str::to_owned).collect())
     }
 
+    /// The pages and segments that loss records name. They are read before they are relied on (B8).
+    pub(crate) async fn suspects(&self) -> Result<BTreeSet<ContentId>> {
+        let mut suspects = BTreeSet::new();
+        for id in self.losses().await? {
+            let text = match self
+                .storage
+                .get(&format!("{LOSSES}/{id}"), LOSS_BYTES_MAX)
+                .await
+            {
+                Err(error) if error.is_damage() => continue,
+                text => text?,
+            };
+            let text = String::from_utf8_lossy(&text);
+            suspects.extend(
+                text.lines()
+                    .filter_map(manifest::parse_content_name)
+                    .map(|(_, id)| id),
+            );
+        }
+        Ok(suspects)
+    }
+
     /// Notes that these objects are lost or damaged, by a name of its own: the same ones may be lost again after they were stored again.
     pub(crate) async fn note_loss(&self, objects: &[String]) -> Result<()> {
         let name = format!("{LOSSES}/{}", Uuid::now_v7());
@@ -317,16 +398,28 @@ impl Repository {
         blocking(move || codec.decode_content(kind, id, &name, &object)).await?
     }
 
-    /// Stores content that is not zeros only, unless it is there.
+    /// Stores content that is not zeros only, unless it is there. With `verify`, it must also be intact.
     pub(crate) async fn store(
         &self,
         kind: Kind,
         id: ContentId,
         plain: Bytes,
         compression: Compression,
+        verify: bool,
     ) -> Result<Stored> {
         let name = content_name(kind, id);
-        if self.storage.head(&name).await?.is_some() {
+        let is_there = match verify {
+            true => match self.content(kind, id).await {
+                Err(error) if !error.is_damage() => return Err(error),
+                read => read.is_ok(),
+            },
+            false => self
+                .storage
+                .head(&name)
+                .await?
+                .is_some_and(|file| has_payload(&file)),
+        };
+        if is_there {
             return Ok(Stored { id, sent_bytes: 0 });
         }
         let codec = Arc::clone(&self.codec);
@@ -350,8 +443,14 @@ impl Repository {
         }
         let text = page_to_bytes(ids);
         let id = self.codec.id(Kind::Page, &text);
-        self.store(Kind::Page, id, text.into(), compression).await
+        self.store(Kind::Page, id, text.into(), compression, true)
+            .await
     }
+}
+
+/// Whether an object is longer than its header.
+pub(crate) fn has_payload(file: &object_store::ObjectMeta) -> bool {
+    file.size > codec::HEADER_BYTES as u64
 }
 
 /// The description in a storage.

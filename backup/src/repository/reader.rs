@@ -4,16 +4,19 @@
 //! - Checksum, authentication tag and hash are verified before a segment is written.
 //! - Zero blocks are skipped, so the volume stays thin.
 
+use std::ops::Range;
+use std::sync::{Mutex, PoisonError};
+
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 
 use super::Repository;
 use super::codec::Kind;
 use super::id::ContentId;
-use super::manifest::{BLOCK_BYTES, Manifest, content_name};
+use super::manifest::{BLOCK_BYTES, Manifest, Page, content_name};
 use super::writer::is_zeros;
 use crate::error::{BackupError, Result};
-use crate::{Progress, in_flight};
+use crate::{Progress, in_flight, packed, verify};
 
 /// What a backup is restored to.
 #[async_trait::async_trait]
@@ -34,62 +37,152 @@ pub async fn restore(
     target: &dyn Target,
     progress: &dyn Progress,
 ) -> Result<()> {
-    let geometry = manifest.geometry();
-    progress.begin(manifest.size_bytes);
-    for (index, page) in (0u64..).zip(manifest.page_ids()?) {
-        let range = geometry.segments_of(index);
-        let ids = repository.page(&geometry, index, page).await?;
-        let restored = futures::stream::iter(range.zip(ids)).map(async |(segment, id)| {
-            let (offset, length) = (geometry.offset(segment), geometry.length(segment));
-            let place = Place { offset, length };
-            let moved = if id.is_nothing() {
-                0
-            } else {
-                one(repository, target, place, id).await?
-            };
-            progress.step(u64::from(length), moved);
-            Ok::<_, BackupError>(())
+    Contents::new(repository, manifest, progress)
+        .write(target)
+        .await
+}
+
+/// A backup to restore, and the ranges of it that turned out to be lost.
+pub struct Contents<'a> {
+    pub(crate) repository: &'a Repository,
+    pub(crate) manifest: &'a Manifest,
+    pub(crate) progress: &'a dyn Progress,
+    is_salvage: bool,
+    lost: Mutex<Vec<Range<u64>>>,
+}
+
+impl<'a> Contents<'a> {
+    /// For a restore that fails at the first corrupt or missing object.
+    pub fn new(
+        repository: &'a Repository,
+        manifest: &'a Manifest,
+        progress: &'a dyn Progress,
+    ) -> Self {
+        Self {
+            repository,
+            manifest,
+            progress,
+            is_salvage: false,
+            lost: Mutex::default(),
+        }
+    }
+
+    /// With `true`, lost data is left as zeros instead, and listed in [`Self::lost`].
+    #[must_use]
+    pub fn salvage(self, is_salvage: bool) -> Self {
+        Self { is_salvage, ..self }
+    }
+
+    /// The byte ranges that were not restored: ascending, and not adjacent.
+    pub fn lost(self) -> Vec<Range<u64>> {
+        let mut lost = self
+            .lost
+            .into_inner()
+            .unwrap_or_else(PoisonError::into_inner);
+        lost.sort_by_key(|range| range.start);
+        lost.dedup_by(|next, last| {
+            let is_adjacent = last.end == next.start;
+            last.end = if is_adjacent { next.end } else { last.end };
+            is_adjacent
         });
+        lost
+    }
+
+    /// Writes to a zeroed target, and flushes it.
+    ///
+    /// # Errors
+    /// As [`restore`].
+    pub async fn write(&self, target: &dyn Target) -> Result<()> {
+        let geometry = self.manifest.geometry();
+        self.progress.begin(geometry.size_bytes);
+        for (index, id) in (0u64..).zip(self.manifest.page_ids()?) {
+            let (page, span) = (
+                Page {
+                    geometry,
+                    index,
+                    id,
+                },
+                geometry.span(index),
+            );
+            match self.manifest.is_packed() {
+                _ if id.is_nothing() => self.progress.step(span.end - span.start, 0),
+                true => Box::pin(packed::restore::page(self, page, target)).await?,
+                false => self.write_segments(page, target).await?,
+            }
+        }
+        let doing = "flush the volume".into();
+        target
+            .flush()
+            .await
+            .map_err(|source| BackupError::Volume { doing, source })
+    }
+
+    /// Fails for missing objects, before a restore overwrites anything.
+    pub(crate) async fn check(&self) -> Result<()> {
+        match self.is_salvage {
+            true => Ok(()),
+            false => verify::check_complete(self.repository, self.manifest).await,
+        }
+    }
+
+    /// Fails, or records the loss in a salvage. An outage of the store is never a loss.
+    pub(crate) fn lose(
+        &self,
+        error: BackupError,
+        ranges: impl IntoIterator<Item = Range<u64>>,
+    ) -> Result<()> {
+        if !self.is_salvage || !error.is_damage() {
+            return Err(error);
+        }
+        tracing::warn!("{error}");
+        self.lost
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .extend(ranges);
+        Ok(())
+    }
+
+    async fn write_segments(&self, page: Page, target: &dyn Target) -> Result<()> {
+        let geometry = page.geometry;
+        let ids = match self.repository.page(&geometry, page.index, page.id).await {
+            Ok(ids) => ids,
+            Err(error) => return self.lose(error, [geometry.span(page.index)]),
+        };
+        let restored = futures::stream::iter(geometry.segments_of(page.index).zip(ids)).map(
+            async |(index, id)| {
+                let (offset, length) = (geometry.offset(index), geometry.length(index));
+                let plain = match id.is_nothing() {
+                    true => Bytes::new(),
+                    false => match segment(self.repository, id, length).await {
+                        Ok(plain) => plain.into(),
+                        Err(error) => {
+                            return self.lose(error, Some(offset..offset + u64::from(length)));
+                        }
+                    },
+                };
+                for run in runs(&plain) {
+                    write(target, offset + run.start as u64, plain.slice(run)).await?;
+                }
+                self.progress.step(u64::from(length), plain.len() as u64);
+                Ok(())
+            },
+        );
         restored
             .buffer_unordered(in_flight(geometry.segment_bytes))
-            .try_collect::<()>()
-            .await?;
-    }
-    target.flush().await.map_err(|source| BackupError::Volume {
-        doing: "flush the volume".into(),
-        source,
-    })
-}
-
-/// Where a segment lies.
-#[derive(Clone, Copy)]
-struct Place {
-    offset: u64,
-    length: u32,
-}
-
-/// Restores a segment; returns the bytes read.
-async fn one(
-    repository: &Repository,
-    target: &dyn Target,
-    place: Place,
-    id: ContentId,
-) -> Result<u64> {
-    let plain = segment(repository, id, place.length).await?;
-    let plain = Bytes::from(plain);
-    for run in runs(&plain) {
-        let offset = place.offset + run.start as u64;
-        let part = plain.slice(run);
-        let length = part.len();
-        target
-            .write(offset, part)
+            .try_collect()
             .await
-            .map_err(|source| BackupError::Volume {
-                doing: format!("write {length} bytes at {offset} of the volume"),
-                source,
-            })?;
     }
-    Ok(plain.len() as u64)
+}
+
+pub(crate) async fn write(target: &dyn Target, offset: u64, data: Bytes) -> Result<()> {
+    let length = data.len();
+    target
+        .write(offset, data)
+        .await
+        .map_err(|source| BackupError::Volume {
+            doing: format!("write {length} bytes at {offset} of the volume"),
+            source,
+        })
 }
 
 /// The content of a segment that must have this length.

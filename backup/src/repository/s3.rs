@@ -15,6 +15,7 @@ use object_store::{Certificate, ClientOptions, ObjectStore};
 use tonic::transport::Uri;
 use url::Url;
 
+use super::bucket::Bucket;
 use super::storage::wrong;
 use crate::error::{BackupError, Result};
 
@@ -34,7 +35,7 @@ pub(super) fn open(url: &Url) -> Result<Arc<dyn ObjectStore>> {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let variables = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    let store = configure(variables)?.with_bucket_name(bucket).build();
+    let store = Bucket::new(configure(variables)?.with_bucket_name(bucket));
     let store = store.map_err(|e| wrong(e.to_string()))?;
     Ok(Arc::new(PrefixStore::new(store, prefix)))
 }
@@ -55,7 +56,7 @@ fn configure(variables: impl Iterator<Item = (String, String)>) -> Result<Amazon
         .unwrap_or_default();
     let options =
         (authorities.into_iter()).fold(ClientOptions::new(), ClientOptions::with_root_certificate);
-    let mut builder = AmazonS3Builder::new().with_client_options(options);
+    let mut builder = AmazonS3Builder::new().with_client_options(options.with_timeout_disabled());
     for (name, value) in variables.into_iter().chain(endpoint) {
         let Ok(key) = name.to_ascii_lowercase().parse() else {
             continue;

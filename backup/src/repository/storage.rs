@@ -5,6 +5,7 @@
 //! - A read never exceeds the caller's size limit.
 
 use std::io::{self, ErrorKind};
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,8 @@ use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::path::Path;
 use object_store::{
-    ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode, PutOptions, PutPayload, local,
+    GetOptions, GetResult, ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode, PutOptions,
+    PutPayload, local,
 };
 
 use super::{blocking, s3};
@@ -23,7 +25,7 @@ use crate::activity;
 use crate::error::{BackupError, Damage, Result};
 
 /// Where everything of a repository is, but for its description.
-const FOLDERS: [&str; 5] = ["data", "locks", "losses", "pages", "volumes"];
+const FOLDERS: [&str; 6] = ["data", "locks", "losses", "packs", "pages", "volumes"];
 
 /// Most names of a folder that are listed. With more than that nothing is done, so that none is overlooked.
 const NAMES_MAX: usize = 1_000_000;
@@ -119,7 +121,7 @@ impl Storage {
         Ok(())
     }
 
-    async fn overwrite(&self, name: &str, payload: PutPayload) -> Result<()> {
+    pub(crate) async fn overwrite(&self, name: &str, payload: PutPayload) -> Result<()> {
         let mut pauses = CONFLICT_PAUSES_MS.iter();
         while let Err(error) = self.put_once(name, &payload, PutMode::Overwrite).await {
             if !pause_after_conflict(&error, &mut pauses).await {
@@ -143,8 +145,35 @@ impl Storage {
 
     /// An object of at most `limit` bytes.
     pub(crate) async fn get(&self, name: &str, limit: usize) -> Result<Bytes> {
+        let answer = self.store.get(&Path::from(name)).await;
+        Self::body(
+            name,
+            answer.map_err(|e| BackupError::storage(name, e))?,
+            limit,
+        )
+        .await
+    }
+
+    /// A part of an object of at most `limit` bytes. It is shorter if the object is.
+    pub(crate) async fn get_range(
+        &self,
+        name: &str,
+        range: Range<usize>,
+        limit: usize,
+    ) -> Result<Bytes> {
+        let options = GetOptions::new().with_range(Some(range.start as u64..range.end as u64));
+        if let Ok(answer) = self.store.get_opts(&Path::from(name), options).await {
+            return Self::body(name, answer, limit).await;
+        }
+        // The store may ignore ranges, or the object may end before this one.
+        let whole = self.get(name, limit).await?;
+        Ok(Bytes::copy_from_slice(
+            &whole[range.start.min(whole.len())..range.end.min(whole.len())],
+        ))
+    }
+
+    async fn body(name: &str, answer: GetResult, limit: usize) -> Result<Bytes> {
         let failed = |e| BackupError::storage(name, e);
-        let answer = self.store.get(&Path::from(name)).await.map_err(failed)?;
         let too_long = |found| {
             BackupError::damaged(
                 name,
@@ -157,7 +186,7 @@ impl Storage {
         if answer.meta.size > limit as u64 {
             return Err(too_long(answer.meta.size));
         }
-        let mut object = Vec::with_capacity(answer.meta.size as usize);
+        let mut object = buffer(limit.min((answer.range.end - answer.range.start) as usize));
         let mut stream = answer.into_stream();
         while let Some(part) = stream.try_next().await.map_err(failed)? {
             if object.len() + part.len() > limit {
@@ -265,6 +294,19 @@ impl Storage {
             .map_err(move |e| BackupError::storage(&name, e))
             .boxed()
     }
+}
+
+/// An empty buffer. A large one returns to the system when it is dropped: glibc gives an allocation
+/// above 32 MiB its own mapping, whose untouched part takes no memory. In the heap, fragmentation
+/// would double what packs need.
+pub(crate) fn buffer(bytes: usize) -> Vec<u8> {
+    const HEAP_BYTES_MAX: usize = 2 << 20;
+    const MAPPED_BYTES_MIN: usize = 33 << 20;
+    Vec::with_capacity(if bytes > HEAP_BYTES_MAX {
+        bytes.max(MAPPED_BYTES_MIN)
+    } else {
+        bytes
+    })
 }
 
 /// Returns whether to retry a write. S3 answers 409 to a write that races with another request. It

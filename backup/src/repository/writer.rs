@@ -5,24 +5,23 @@
 //!   description. It is deleted again if the lock turns out to be lost.
 //! - The base is revalidated under the lock, which protects its objects. A backup from before a
 //!   recorded loss is no base.
-//! - Objects of an interrupted backup are found by name and not uploaded again.
+//! - Objects of an interrupted backup are found and not uploaded again.
 //! - Segments that are not read come from the base, or are zero without one.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::{StreamExt as _, TryStreamExt as _};
 use uuid::Uuid;
 
 use super::codec::{Compression, Kind};
 use super::id::ContentId;
 use super::lock::{Lock, Purpose};
-use super::manifest::{FORMAT, Geometry, Manifest, Origin};
+use super::manifest::{Geometry, Manifest, Origin};
 use super::segments::SegmentSet;
-use super::{Repository, Stored, blocking, now_unix_ms};
+use super::{Repository, now_unix_ms, segment_writer};
 use crate::error::{BackupError, Result};
-use crate::{Progress, activity, in_flight};
+use crate::{Progress, packed};
 
 /// Longest wait for a collection of garbage, which sees to it that it is shorter; one that was killed is in the way for [`super::lock::STALE`].
 const WAIT_MAX: Duration = Duration::from_secs(3600);
@@ -34,6 +33,17 @@ const WAIT_PAUSE: Duration = Duration::from_secs(2);
 pub trait Source: Send + Sync {
     /// Bytes of the volume; both numbers are multiples of 4096.
     async fn read(&self, offset: u64, length: u32) -> std::io::Result<Bytes>;
+
+    /// The blocks in a range that changed since the plan's base, as segments of 4096 bytes counted
+    /// from `offset`. Calls come in ascending order. `None` means that only the plan is known.
+    async fn changed_blocks(&self, _offset: u64, _length: u64) -> Option<SegmentSet> {
+        None
+    }
+
+    /// Checks that all reads so far show the planned state.
+    async fn confirm(&self) -> Result<()> {
+        Ok(())
+    }
 }
 
 /// A backup to be made.
@@ -54,7 +64,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Whether the source is not needed.
+    /// Whether the source is needed only if the base has lost objects.
     pub fn reads_nothing(&self, geometry: Geometry) -> bool {
         self.to_read(geometry).bytes() == 0
     }
@@ -124,14 +134,29 @@ pub async fn backup_if(
             base.backup_id
         )));
     }
+    if plan.base.as_ref().is_some_and(|base| {
+        base.is_packed() != repository.is_packed() || base.segment_bytes != geometry.segment_bytes
+    }) {
+        return Err(BackupError::Mismatch(
+            "the base has a different format or segment size".into(),
+        ));
+    }
+    let job = Job {
+        repository,
+        source,
+        geometry,
+        plan: &plan,
+        progress,
+        to_read: plan.to_read(geometry),
+        base_pages: plan
+            .base
+            .as_ref()
+            .map_or(Ok(Vec::new()), Manifest::page_ids)?,
+    };
     let what = format!("backup of volume {}", plan.origin.volume_name);
     let lock = take_lock(repository, Purpose::Backup, &what).await?;
     let result = match find_base(repository, plan.base.as_ref()).await {
-        Ok(losses) => {
-            Writer::new(repository, source, geometry, &plan, progress)
-                .run(&lock, losses, confirm)
-                .await
-        }
+        Ok(losses) => job.run(&lock, losses, confirm).await,
         Err(e) => Err(e),
     };
     // A lock that stays becomes stale; the backup's outcome matters more.
@@ -189,62 +214,50 @@ pub async fn delete(repository: &Repository, manifest_name: &str) -> Result<()> 
     result.and(released)
 }
 
-struct Writer<'a> {
-    repository: &'a Repository,
-    source: &'a dyn Source,
-    geometry: Geometry,
-    plan: &'a Plan,
-    progress: &'a dyn Progress,
-    read_bytes: u64,
-    sent_bytes: u64,
-    sent_objects: u64,
+/// The work of a backup, for its manifest.
+#[derive(Default)]
+pub(crate) struct Counts {
+    pub read_bytes: u64,
+    pub sent_bytes: u64,
+    pub sent_objects: u64,
 }
 
-impl<'a> Writer<'a> {
-    fn new(
-        repository: &'a Repository,
-        source: &'a dyn Source,
-        geometry: Geometry,
-        plan: &'a Plan,
-        progress: &'a dyn Progress,
-    ) -> Self {
-        Self {
-            repository,
-            source,
-            geometry,
-            plan,
-            progress,
-            read_bytes: 0,
-            sent_bytes: 0,
-            sent_objects: 0,
-        }
-    }
+/// A running backup, as the writers of both formats see it.
+pub(crate) struct Job<'a> {
+    pub repository: &'a Repository,
+    pub source: &'a dyn Source,
+    pub geometry: Geometry,
+    pub plan: &'a Plan,
+    pub progress: &'a dyn Progress,
+    pub to_read: SegmentSet,
+    base_pages: Vec<ContentId>,
+}
 
+impl Job<'_> {
     async fn run(
-        mut self,
+        &self,
         lock: &Lock,
         losses: BTreeSet<String>,
         confirm: impl AsyncFnOnce() -> Result<()>,
     ) -> Result<Manifest> {
         let began_unix_ms = now_unix_ms();
-        let to_read = self.plan.to_read(self.geometry);
-        self.progress.begin(to_read.bytes());
-        let base = self.base_pages()?;
-        let mut pages = Vec::with_capacity(self.geometry.pages() as usize);
-        for page in 0..self.geometry.pages() {
-            let base = base.get(page as usize).copied();
-            let id = self
-                .page(page, base.unwrap_or(ContentId::NOTHING), &to_read)
-                .await?;
-            pages.push(if id.is_nothing() {
+        self.progress.begin(self.to_read.bytes());
+        let (ids, counts) = match self.repository.is_packed() {
+            true => Box::pin(packed::writer::write(self)).await?,
+            false => Box::pin(segment_writer::write(self)).await?,
+        };
+        let text = |id: ContentId| {
+            if id.is_nothing() {
                 String::new()
             } else {
                 id.to_string()
-            });
-        }
+            }
+        };
+        let pages = ids.into_iter().map(text).collect();
+        self.source.confirm().await?;
         Box::pin(confirm()).await?;
         let manifest = Manifest {
-            format: FORMAT,
+            format: self.repository.description().format,
             backup_id: Uuid::now_v7(),
             origin: self.plan.origin.clone(),
             schedule: self.plan.schedule.clone(),
@@ -254,9 +267,9 @@ impl<'a> Writer<'a> {
             began_unix_ms,
             finished_unix_ms: now_unix_ms(),
             compression: self.plan.compression,
-            read_bytes: self.read_bytes,
-            sent_bytes: self.sent_bytes,
-            sent_objects: self.sent_objects,
+            read_bytes: counts.read_bytes,
+            sent_bytes: counts.sent_bytes,
+            sent_objects: counts.sent_objects,
             losses,
             pages,
         };
@@ -264,92 +277,14 @@ impl<'a> Writer<'a> {
         Ok(manifest)
     }
 
-    fn base_pages(&self) -> Result<Vec<ContentId>> {
-        match &self.plan.base {
-            Some(base) if base.segment_bytes == self.geometry.segment_bytes => base.page_ids(),
-            Some(_) => Err(BackupError::Mismatch(
-                "the base has a different segment size".into(),
-            )),
-            None => Ok(Vec::new()),
-        }
+    pub fn base_page(&self, page: u64) -> ContentId {
+        self.base_pages
+            .get(page as usize)
+            .copied()
+            .unwrap_or(ContentId::NOTHING)
     }
 
-    /// Stores a page and those of its segments that are to be read.
-    async fn page(
-        &mut self,
-        page: u64,
-        base: ContentId,
-        to_read: &SegmentSet,
-    ) -> Result<ContentId> {
-        let range = self.geometry.segments_of(page);
-        let whole = self.base_has_whole(page);
-        let mut touched = to_read.within(range.clone()).peekable();
-        if touched.peek().is_none() && (base.is_nothing() || whole) {
-            return Ok(base);
-        }
-        let mut ids = self.base_ids(page, base).await?;
-        let (this, before) = (&*self, &ids);
-        let mut stored = futures::stream::iter(touched)
-            .map(async |segment| {
-                let old = before.get((segment - range.start) as usize).copied();
-                let stored = this
-                    .segment(segment, old.unwrap_or(ContentId::NOTHING))
-                    .await?;
-                Ok::<_, BackupError>((segment, stored))
-            })
-            .buffer_unordered(in_flight(self.geometry.segment_bytes));
-        let mut news = Vec::new();
-        let (mut read_bytes, mut sent_bytes, mut sent_objects) = (0, 0, 0);
-        while let Some((segment, stored)) = stored.try_next().await? {
-            let length = u64::from(this.geometry.length(segment));
-            read_bytes += length;
-            sent_bytes += stored.sent_bytes;
-            sent_objects += u64::from(stored.sent_bytes > 0);
-            this.progress.step(length, stored.sent_bytes);
-            activity::did_part();
-            news.push(((segment - range.start) as usize, stored.id));
-        }
-        drop(stored);
-        self.read_bytes += read_bytes;
-        self.sent_bytes += sent_bytes;
-        self.sent_objects += sent_objects;
-        for (index, id) in news {
-            ids[index] = id;
-        }
-        let stored = self
-            .repository
-            .store_page(&ids, self.plan.compression)
-            .await?;
-        self.sent_bytes += stored.sent_bytes;
-        self.sent_objects += u64::from(stored.sent_bytes > 0);
-        Ok(stored.id)
-    }
-
-    /// Whether the base has this page with all the segments that it has now.
-    fn base_has_whole(&self, page: u64) -> bool {
-        self.plan.base.as_ref().is_some_and(|base| {
-            base.geometry().segments_of(page) == self.geometry.segments_of(page)
-        })
-    }
-
-    /// The references of the base's page, with zeros for segments that the volume did not have then.
-    async fn base_ids(&self, page: u64, base: ContentId) -> Result<Vec<ContentId>> {
-        let range = self.geometry.segments_of(page);
-        let mut ids = match &self.plan.base {
-            Some(manifest) if !base.is_nothing() => {
-                self.repository
-                    .page(&manifest.geometry(), page, base)
-                    .await?
-            }
-            _ => Vec::new(),
-        };
-        ids.resize((range.end - range.start) as usize, ContentId::NOTHING);
-        Ok(ids)
-    }
-
-    /// Reads a segment and stores it, if it is not what it was.
-    async fn segment(&self, segment: u64, old: ContentId) -> Result<Stored> {
-        let (offset, length) = (self.geometry.offset(segment), self.geometry.length(segment));
+    pub async fn read(&self, offset: u64, length: u32) -> Result<Bytes> {
         let failed = |source| BackupError::Volume {
             doing: format!("read {length} bytes at {offset} of the snapshot"),
             source,
@@ -358,20 +293,7 @@ impl<'a> Writer<'a> {
         if plain.len() != length as usize {
             return Err(failed(std::io::ErrorKind::UnexpectedEof.into()));
         }
-        let (codec, to_hash) = (self.repository.codec.clone(), plain.clone());
-        let id = blocking(move || {
-            if is_zeros(&to_hash) {
-                return ContentId::NOTHING;
-            }
-            codec.id(Kind::Segment, &to_hash)
-        })
-        .await?;
-        if id.is_nothing() || id == old {
-            return Ok(Stored { id, sent_bytes: 0 });
-        }
-        self.repository
-            .store(Kind::Segment, id, plain, self.plan.compression)
-            .await
+        Ok(plain)
     }
 
     async fn publish(&self, manifest: &Manifest, lock: &Lock) -> Result<()> {
@@ -400,5 +322,7 @@ impl<'a> Writer<'a> {
 
 /// Whether there is nothing but zeros.
 pub(crate) fn is_zeros(bytes: &[u8]) -> bool {
-    bytes.iter().all(|b| *b == 0)
+    bytes
+        .chunks(64)
+        .all(|chunk| chunk.iter().fold(0, |all, byte| all | byte) == 0)
 }

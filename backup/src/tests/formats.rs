@@ -10,7 +10,7 @@ use crate::repository::id::{ContentId, parse_hex};
 use crate::repository::key::Keys;
 use crate::repository::manifest::{FORMAT, content_name, parse_content_name, parse_object_name};
 
-fn keys() -> Keys {
+pub(super) fn keys() -> Keys {
     Keys {
         encryption: [1; 32],
         nonces: [2; 32],
@@ -193,7 +193,7 @@ fn manifests_are_refused_that_make_no_sense() {
         assert!(matches!(parse(&wrong), Err(BackupError::Damaged { .. })));
     }
     let mut newer = manifest.clone();
-    newer.format += 1;
+    newer.format = crate::repository::FORMAT + 1;
     assert!(matches!(parse(&newer), Err(BackupError::TooNew { .. })));
     // As it stands in repositories.
     let text = String::from_utf8(manifest.to_bytes().unwrap()).unwrap();

@@ -28,6 +28,7 @@ enum Step {
         which: prop::sample::Index,
     },
     Collect,
+    Upgrade,
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -39,12 +40,13 @@ fn step() -> impl Strategy<Value = Step> {
         3 => any::<prop::sample::Index>().prop_map(|base| Step::Incremental { base }),
         1 => any::<prop::sample::Index>().prop_map(|which| Step::Delete { which }),
         1 => Just(Step::Collect),
+        1 => Just(Step::Upgrade),
     ]
 }
 
 async fn play(steps: Vec<Step>, secret: Option<Secret>) {
     let objects = Objects::new();
-    let repo = repository(&objects.storage(), secret.as_ref())
+    let mut repo = repository(&objects.storage(), secret.as_ref())
         .await
         .unwrap();
     let mut image = vec![0u8; 16 * 4096];
@@ -67,6 +69,9 @@ async fn play(steps: Vec<Step>, secret: Option<Secret>) {
             Step::Full => kept.push((full(&repo, &image).await.unwrap(), image.clone())),
             Step::Incremental { base } if !kept.is_empty() => {
                 let (base, old) = base.get(&kept);
+                if base.format != repo.description().format {
+                    continue;
+                }
                 let plan = plan(image.len(), Some(base.clone()), difference(old, &image));
                 let source = Image::new(image.clone());
                 let made = writer::backup(&repo, &source, plan, &Silent).await.unwrap();
@@ -77,6 +82,7 @@ async fn play(steps: Vec<Step>, secret: Option<Secret>) {
                 writer::delete(&repo, &gone.object_name()).await.unwrap();
             }
             Step::Incremental { .. } | Step::Delete { .. } => {}
+            Step::Upgrade => repo.upgrade().await.unwrap(),
             Step::Collect => {
                 let options = Options {
                     grace: Duration::ZERO,
@@ -101,7 +107,7 @@ async fn play(steps: Vec<Step>, secret: Option<Secret>) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 96, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn what_is_listed_restores_exactly(

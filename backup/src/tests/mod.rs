@@ -3,6 +3,8 @@
 mod damage;
 mod formats;
 mod histories;
+mod losses;
+mod packs;
 mod races;
 mod store;
 
@@ -115,6 +117,45 @@ async fn repository(storage: &Storage, secret: Option<&Secret>) -> crate::Result
         }
         other => other,
     }
+}
+
+async fn incremental(
+    repository: &Repository,
+    base: &Manifest,
+    old: &[u8],
+    new: &[u8],
+) -> crate::Result<Manifest> {
+    let plan = plan(new.len(), Some(base.clone()), difference(old, new));
+    writer::backup(repository, &Image::new(new.to_vec()), plan, &Silent).await
+}
+
+/// An empty repository. A pack is full with 32 blocks of noise.
+async fn of_format(format: u32) -> (store::Objects, Repository) {
+    let objects = store::Objects::new();
+    let mut repo = repository(&objects.storage(), None).await.unwrap();
+    if format == 2 {
+        repo.upgrade().await.unwrap();
+    }
+    (objects, repo)
+}
+
+async fn collect(repository: &Repository) -> crate::Result<crate::gc::Collected> {
+    let options = crate::gc::Options {
+        grace: std::time::Duration::ZERO,
+        dry_run: false,
+        break_locks: true,
+    };
+    crate::gc::collect(repository, options).await
+}
+
+/// The image with new noise in so many random blocks.
+fn scattered(image: &[u8], count: usize, seed: u64) -> Vec<u8> {
+    let mut new = image.to_vec();
+    let mut blocks: Vec<_> = new.chunks_mut(4096).collect();
+    let mut rng = ashlar_platform::sim::Rng::new(seed);
+    rng.shuffle(&mut blocks);
+    blocks[..count].iter_mut().for_each(|block| rng.fill(block));
+    new
 }
 
 async fn full(repository: &Repository, bytes: &[u8]) -> crate::Result<Manifest> {

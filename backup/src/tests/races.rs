@@ -28,11 +28,12 @@ async fn collecting(repo: &Repository) -> Lock {
     lock.await.unwrap()
 }
 
-/// Puts segments that no backup needs.
+/// Puts segments and pages that no backup needs.
 async fn litter(objects: &Objects, count: u32) {
     for n in 0..count {
         let id = ContentId::new(*blake3::hash(&n.to_le_bytes()).as_bytes());
-        objects.put(&content_name(Kind::Segment, id), vec![0]).await;
+        let kind = [Kind::Segment, Kind::Page][n as usize % 2];
+        objects.put(&content_name(kind, id), vec![0]).await;
     }
 }
 

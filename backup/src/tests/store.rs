@@ -33,6 +33,10 @@ pub enum Quirk {
     Overwrites,
     /// It deletes slowly, also when nobody waits for the answer any more; and refuses to delete anything else meanwhile.
     SlowDeletions,
+    /// Reads count towards its death too, and a deletion of several objects can die halfway.
+    DiesAtAnyRequest,
+    /// It stores packs with a wrong last byte.
+    GarblesPacks,
 }
 
 /// Reads that are under way.
@@ -40,6 +44,8 @@ pub enum Quirk {
 pub struct Reads {
     now: AtomicUsize,
     most: AtomicUsize,
+    pub bytes: AtomicUsize,
+    pub lists: AtomicUsize,
 }
 
 impl Reads {
@@ -100,6 +106,24 @@ impl Objects {
             ..self.store()
         };
         (Storage::new(Arc::new(store), "memory://"), left)
+    }
+
+    /// Storage that dies after so many requests of any kind.
+    pub fn killed_after(&self, requests: i64) -> Storage {
+        let left = Arc::new(AtomicI64::new(requests));
+        Storage::new(
+            Arc::new(Mortal {
+                left,
+                quirk: Quirk::DiesAtAnyRequest,
+                ..self.store()
+            }),
+            "memory://",
+        )
+    }
+
+    /// An independent copy.
+    pub fn fork(&self) -> Self {
+        Self(Arc::new(self.0.fork()))
     }
 
     /// Storage that works, and its reads.
@@ -186,7 +210,7 @@ impl Mortal {
     }
 
     fn alive(&self) -> Result<()> {
-        if self.left.load(Ordering::SeqCst) >= 0 {
+        if self.quirk != Quirk::DiesAtAnyRequest && self.left.load(Ordering::SeqCst) >= 0 {
             return Ok(());
         }
         self.change()
@@ -202,12 +226,17 @@ impl ObjectStore for Mortal {
     async fn put_opts(
         &self,
         location: &Path,
-        payload: PutPayload,
+        mut payload: PutPayload,
         mut options: PutOptions,
     ) -> Result<PutResult> {
         self.change()?;
         if is_lock(location) {
             self.own_locks.lock().unwrap().push(location.clone());
+        }
+        if self.quirk == Quirk::GarblesPacks && location.extension() == Some("pack") {
+            let mut bytes = bytes::Bytes::from(payload).to_vec();
+            *bytes.last_mut().unwrap() ^= 1;
+            payload = bytes.into();
         }
         let is_manifest = location.as_ref().starts_with("volumes/");
         if self.quirk == Quirk::Overwrites {
@@ -246,6 +275,10 @@ impl ObjectStore for Mortal {
         tokio::task::yield_now().await;
         let mut answer = self.inner.get_opts(location, options).await;
         self.reads.now.fetch_sub(1, Ordering::SeqCst);
+        let bytes = answer
+            .as_ref()
+            .map_or(0, |found| found.range.end - found.range.start);
+        self.reads.bytes.fetch_add(bytes as usize, Ordering::SeqCst);
         if self.quirk == Quirk::OldLocks
             && self.is_others_lock(location)
             && let Ok(found) = &mut answer
@@ -265,6 +298,14 @@ impl ObjectStore for Mortal {
         if self.quirk == Quirk::SlowDeletions {
             return self.delete_slowly(locations);
         }
+        if self.quirk == Quirk::DiesAtAnyRequest {
+            let left = self.left.clone();
+            let is_alive =
+                move |_: &_| futures::future::ready(left.fetch_sub(1, Ordering::SeqCst) > 0);
+            return self
+                .inner
+                .delete_stream(locations.take_while(is_alive).boxed());
+        }
         let deleted = self.inner.delete_stream(locations);
         if self.quirk != Quirk::StolenLocks {
             return deleted;
@@ -281,6 +322,7 @@ impl ObjectStore for Mortal {
         if let Err(e) = self.alive() {
             return futures::stream::once(async { Err(e) }).boxed();
         }
+        self.reads.lists.fetch_add(1, Ordering::SeqCst);
         self.inner.list(prefix)
     }
 

@@ -4,6 +4,7 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use ashlar_backup::create::{Backup, Base, Options, Subject};
+use ashlar_backup::repository::FORMAT;
 use ashlar_backup::{Compression, activity};
 use clap::Args;
 use serde::Serialize;
@@ -31,6 +32,9 @@ pub struct CreateArgs {
     /// Fail instead of creating a missing repository, for example on an unmounted file system
     #[arg(long)]
     no_create: bool,
+    /// Give a new repository this format. Releases before 0.3.0 read only format 1
+    #[arg(long, value_name = "N", default_value_t = FORMAT, value_parser = clap::value_parser!(u32).range(1..=FORMAT as i64))]
+    repository_format: u32,
     /// Reuse unchanged data from this backup: an id, `none` (read everything), or `auto` (the
     /// newest backup of the volume whose snapshot still exists)
     #[arg(long, default_value = "auto")]
@@ -95,7 +99,12 @@ pub async fn run(args: &CreateArgs, context: &mut Context) -> Result<()> {
     }
     let repository = match args.no_create {
         true => args.repository.open().await?,
-        false => args.repository.location().open_or_create().await?,
+        false => {
+            args.repository
+                .location()
+                .open_or_create_as(args.repository_format)
+                .await?
+        }
     };
     let metadata = &mut context.metadata;
     let subject = match &args.snapshot {

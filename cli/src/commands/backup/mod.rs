@@ -11,7 +11,7 @@ pub mod worker;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use ashlar_backup::repository::writer;
+use ashlar_backup::repository::{FORMAT, writer};
 use ashlar_backup::verify::{self, Report};
 use ashlar_backup::{
     BackupError, Failure, FailureKind, Location, Manifest, Progress, Repository, gc,
@@ -55,15 +55,15 @@ pub enum BackupCommand {
         /// The repository
         #[command(flatten)]
         repository: RepositoryArgs,
-        /// Check only that all objects exist. Corrupt segments are not detected
+        /// Check only that all objects exist. Corrupt data is not detected
         #[arg(long)]
         quick: bool,
-        /// Delete corrupt objects. The next backup of each volume then reads everything and uploads
+        /// Mark corrupt packs, and delete corrupt segments. The next backup of each volume then uploads
         /// the lost data that the volume still has, which repairs older backups
         #[arg(long, conflicts_with = "quick")]
         delete_damaged: bool,
     },
-    /// Restore a backup to a new volume, in this cluster or another one
+    /// Restore a backup to a volume of any cluster, or to a file or device
     Restore(restore::RestoreArgs),
     /// Delete backups. Other backups are unaffected. `gc` frees the space
     Delete {
@@ -77,7 +77,7 @@ pub enum BackupCommand {
         #[arg(short, long)]
         yes: bool,
     },
-    /// Delete unreferenced objects left by deleted and interrupted backups
+    /// Delete unreferenced objects left by deleted and interrupted backups, and repack sparse ones
     #[command(visible_alias = "clean")]
     Gc {
         /// The repository
@@ -92,6 +92,15 @@ pub enum BackupCommand {
         /// Remove the locks of processes known to be dead. Locks otherwise expire after 15 minutes
         #[arg(long, conflicts_with = "dry_run")]
         break_locks: bool,
+    },
+    /// Switch a repository to the newest format. Releases before 0.3.0 can then no longer open it
+    Upgrade {
+        /// The repository
+        #[command(flatten)]
+        repository: RepositoryArgs,
+        /// Skip the confirmation prompt
+        #[arg(short, long)]
+        yes: bool,
     },
     /// Run the backups of schedules, until stopped
     Worker(worker::WorkerArgs),
@@ -218,6 +227,7 @@ struct BackupView {
     sent_bytes: u64,
     sent_objects: u64,
     compression: String,
+    format: u32,
     pool: String,
     replicas: u32,
     labels: std::collections::BTreeMap<String, String>,
@@ -247,6 +257,7 @@ impl BackupView {
             sent_bytes: manifest.sent_bytes,
             sent_objects: manifest.sent_objects,
             compression: format!("{:?}", manifest.compression).to_lowercase(),
+            format: manifest.format,
             pool: origin.pool.clone(),
             replicas: origin.replicas,
             labels: origin.labels.clone(),
@@ -257,7 +268,11 @@ impl BackupView {
 /// Runs a command that needs no cluster; `None` if it needs one.
 pub async fn run_alone(command: &BackupCommand, output: Output) -> Option<Result<()>> {
     Some(match command {
-        BackupCommand::Create(_) | BackupCommand::Restore(_) | BackupCommand::Worker(_) => {
+        BackupCommand::Restore(args) => {
+            Box::pin(restore::to_file(args, args.file.as_ref()?, output)).await
+        }
+        BackupCommand::Upgrade { repository, yes } => upgrade(repository, *yes, output).await,
+        BackupCommand::Create(_) | BackupCommand::Worker(_) => {
             return None;
         }
         BackupCommand::List { repository, volume } => {
@@ -375,6 +390,7 @@ async fn show(backup: &str, args: &RepositoryArgs, output: Output) -> Result<()>
         ("Sent", bytes(view.sent_bytes)),
         ("Objects sent", view.sent_objects.to_string()),
         ("Compression", view.compression.clone()),
+        ("Format", view.format.to_string()),
         ("Pool", view.pool.clone()),
         ("Replicas", view.replicas.to_string()),
         ("Labels", output::labels(&view.labels)),
@@ -513,12 +529,41 @@ async fn collect(args: &RepositoryArgs, options: gc::Options, output: Output) ->
         false => "",
     };
     let sentence = format!(
-        "{} objects ({}) {verb} deleted; {} ({}) are in use; {} are unreferenced but within the grace period{early}",
+        "{} objects {verb} deleted and {} repacked, which frees {}; {} ({}) are in use; {} are unreferenced but within the grace period{early}",
         found.deleted_objects,
+        found.repacked_objects,
         size::format(found.deleted_bytes),
         found.kept_objects,
         size::format(found.kept_bytes),
         found.young_objects
     );
     output.done(&found, &sentence)
+}
+
+#[derive(Serialize)]
+struct UpgradedView {
+    format: u32,
+    upgraded: bool,
+}
+
+async fn upgrade(args: &RepositoryArgs, yes: bool, output: Output) -> Result<()> {
+    let mut repository = args.open().await?;
+    let upgraded = repository.description().format < FORMAT;
+    let mut sentence = format!("the repository has format {FORMAT}");
+    if upgraded {
+        super::confirm_that(
+            "makes the repository unreadable for releases before 0.3.0",
+            "yes",
+            yes,
+        )?;
+        repository.upgrade().await?;
+        sentence.push_str("; the next backup of each volume uploads all its data");
+    }
+    output.done(
+        &UpgradedView {
+            format: FORMAT,
+            upgraded,
+        },
+        &sentence,
+    )
 }

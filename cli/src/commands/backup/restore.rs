@@ -1,14 +1,19 @@
 //! `ashlar backup restore`.
 
-use ashlar_backup::restore::{NewVolume, latest, restore};
+use ashlar_backup::image::export_backup;
+use ashlar_backup::repository::reader::Contents;
+use ashlar_backup::restore::{NewVolume, latest, restore_contents};
 use ashlar_backup::restore_in_place::restore_in_place;
+use ashlar_backup::{Manifest, Repository};
 use ashlar_platform::input::labels::Labels;
 use clap::Args;
 use serde::Serialize;
 
 use super::{Bar, RepositoryArgs, termination};
 use crate::commands::Context;
-use crate::error::Result;
+use crate::commands::volume::image::destination;
+use crate::error::{CliError, Result};
+use crate::output::Output;
 use crate::{output, size};
 
 /// Arguments of `backup restore`.
@@ -24,13 +29,23 @@ pub struct RestoreArgs {
     #[command(flatten)]
     repository: RepositoryArgs,
     /// Name of the new volume
-    #[arg(long, required_unless_present = "into")]
+    #[arg(long, required_unless_present_any = ["into", "file"])]
     volume: Option<String>,
     /// Overwrite this detached volume (name, ID or NAMESPACE/CLAIM) instead of creating one
     #[arg(long, value_name = "VOLUME", conflicts_with_all = ["volume", "pool", "replicas", "size", "labels"])]
     into: Option<String>,
+    /// Write a raw image to this file, unmounted device or NBD URL instead. It needs no cluster
+    #[arg(long, value_name = "PATH", conflicts_with_all = ["volume", "into", "pool", "replicas", "size", "labels"])]
+    pub(super) file: Option<String>,
+    /// Allow --file to write over an existing file, a device or an NBD export
+    #[arg(long, requires = "file")]
+    overwrite: bool,
+    /// Restore what is left of a corrupt backup: lost ranges become zeros and are listed, and the
+    /// exit code is then 1
+    #[arg(long)]
+    salvage: bool,
     /// Skip the confirmation prompt of --into
-    #[arg(short, long, requires = "into")]
+    #[arg(short, long)]
     yes: bool,
     /// Pool of the new volume [default: the original pool, or the only pool]
     #[arg(long)]
@@ -54,8 +69,27 @@ struct RestoredView {
     size_bytes: u64,
 }
 
-/// Runs the command.
-pub async fn run(args: &RestoreArgs, context: &mut Context) -> Result<()> {
+#[derive(Serialize)]
+struct FileView<'a> {
+    backup: String,
+    file: &'a str,
+    size_bytes: u64,
+}
+
+#[derive(Serialize)]
+struct LostRange {
+    offset: u64,
+    length: u64,
+}
+
+#[derive(Serialize)]
+struct Outcome<T> {
+    #[serde(flatten)]
+    restored: T,
+    lost_ranges: Vec<LostRange>,
+}
+
+async fn select(args: &RestoreArgs) -> Result<(Repository, Manifest)> {
     let repository = args.repository.open().await?;
     let manifest = match &args.latest {
         Some(volume) => latest(&repository, volume).await?,
@@ -65,6 +99,32 @@ pub async fn run(args: &RestoreArgs, context: &mut Context) -> Result<()> {
                 .await?
         }
     };
+    Ok((repository, manifest))
+}
+
+/// Runs the command with `--file`.
+pub(super) async fn to_file(args: &RestoreArgs, file: &str, output: Output) -> Result<()> {
+    let (repository, manifest) = select(args).await?;
+    let (destination, bar) = (
+        destination(file, args.overwrite).await?,
+        Bar::new("restore"),
+    );
+    let contents = Contents::new(&repository, &manifest, &bar).salvage(args.salvage);
+    export_backup(&contents, destination, termination()?).await?;
+    let lost = contents.lost();
+    drop(bar);
+    let view = FileView {
+        backup: manifest.backup_id.to_string(),
+        file,
+        size_bytes: manifest.size_bytes,
+    };
+    let target = format!("{file} ({})", size::format(view.size_bytes));
+    report(view, &target, &manifest, &lost, output)
+}
+
+/// Runs the command for a volume.
+pub async fn run(args: &RestoreArgs, context: &mut Context) -> Result<()> {
+    let (repository, manifest) = select(args).await?;
     let new = NewVolume {
         name: args.volume.clone().unwrap_or_default(),
         pool: args.pool.clone(),
@@ -87,12 +147,12 @@ pub async fn run(args: &RestoreArgs, context: &mut Context) -> Result<()> {
     };
     let (cluster, bar) = (context.metadata.for_backup(), Bar::new("restore"));
     let cancel = termination()?;
+    let contents = Contents::new(&repository, &manifest, &bar).salvage(args.salvage);
     let volume = match &existing {
-        None => restore(&cluster, &repository, &manifest, &new, &bar, cancel).await?,
-        Some(volume) => {
-            restore_in_place(&cluster, &repository, &manifest, volume, &bar, cancel).await?
-        }
+        None => restore_contents(&cluster, &contents, &new, cancel).await?,
+        Some(volume) => restore_in_place(&cluster, &contents, volume, cancel).await?,
     };
+    let lost = contents.lost();
     drop(bar);
     let view = RestoredView {
         backup: manifest.backup_id.to_string(),
@@ -100,12 +160,49 @@ pub async fn run(args: &RestoreArgs, context: &mut Context) -> Result<()> {
         volume: volume.name,
         size_bytes: volume.size_bytes,
     };
-    let sentence = format!(
-        "restored volume {} ({}) from the backup of {} taken at {}",
-        view.volume,
-        size::format(view.size_bytes),
+    let target = format!("volume {} ({})", view.volume, size::format(view.size_bytes));
+    report(view, &target, &manifest, &lost, context.output)
+}
+
+/// Prints the result, and fails if anything was lost.
+fn report(
+    restored: impl Serialize,
+    target: &str,
+    manifest: &Manifest,
+    lost: &[std::ops::Range<u64>],
+    output: Output,
+) -> Result<()> {
+    let mut text = format!(
+        "restored {target} from the backup of {} taken at {}",
         manifest.origin.volume_name,
         output::time(manifest.origin.snapshot_unix_ms)
     );
-    context.output.done(&view, &sentence)
+    let lost_ranges: Vec<_> = lost
+        .iter()
+        .map(|range| LostRange {
+            offset: range.start,
+            length: range.end - range.start,
+        })
+        .collect();
+    text.extend(
+        lost_ranges
+            .iter()
+            .map(|range| format!("\nlost: {} bytes at offset {}", range.length, range.offset)),
+    );
+    let bytes: u64 = lost_ranges.iter().map(|range| range.length).sum();
+    output.done(
+        &Outcome {
+            restored,
+            lost_ranges,
+        },
+        &text,
+    )?;
+    match bytes {
+        0 => Ok(()),
+        _ => Err(CliError::error(format!(
+            "{} of the backup could not be restored, and read as zeros",
+            size::format(bytes)
+        ))
+        .hint("check the file system or database before you use it")),
+    }
 }

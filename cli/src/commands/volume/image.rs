@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use ashlar_backup::image::{self, Destination, Image};
+use ashlar_backup::image::{self, Destination, Image, VirtualDisk};
 use ashlar_backup::restore::NewVolume;
 use ashlar_platform::input::labels::Labels;
 use clap::Args;
@@ -33,9 +33,13 @@ pub struct ImportArgs {
     /// Set labels, separated by commas (repeatable)
     #[arg(long = "label", visible_alias = "labels", value_name = "NAME=VALUE", value_parser = Labels::parse)]
     labels: Vec<Labels>,
-    /// Copy the source even if it starts like qcow2, VMDK, VHD(X) or a compressed file
+    /// Copy the source as it is, even if it starts like a virtual disk or an archive
     #[arg(long)]
     raw: bool,
+    /// Also read the backing files, data files and extents that the image names. An untrusted image
+    /// can name any file or URL
+    #[arg(long, conflicts_with = "raw")]
+    follow_references: bool,
 }
 
 /// Arguments of `volume export`.
@@ -63,10 +67,14 @@ struct ExportedView<'a> {
 
 /// Runs `volume import`.
 pub async fn import(args: &ImportArgs, context: &mut Context) -> Result<()> {
-    let source = Image::open(&args.source, false).await?;
-    if !args.raw {
-        source.check_raw().await?;
-    }
+    let (raw, disk);
+    let source = if args.raw {
+        raw = Image::open(&args.source, false).await?;
+        &raw
+    } else {
+        disk = VirtualDisk::open(&args.source, args.follow_references).await?;
+        disk.image()
+    };
     let pool = match &args.pool {
         Some(pool) => pool.clone(),
         None => pool::only_one(context).await?,
@@ -79,7 +87,7 @@ pub async fn import(args: &ImportArgs, context: &mut Context) -> Result<()> {
         labels: Labels::collect(&args.labels),
     };
     let (cluster, bar) = (context.metadata.for_backup(), Bar::new("import"));
-    let volume = image::import(&cluster, &source, &new, &bar, termination()?).await?;
+    let volume = image::import(&cluster, source, &new, &bar, termination()?).await?;
     drop(bar);
     let sentence = format!(
         "imported volume {}: {}",
@@ -105,7 +113,7 @@ pub async fn export(args: &ExportArgs, context: &mut Context) -> Result<()> {
             other.name, other.volume_name
         )));
     }
-    let destination = destination(args).await?;
+    let destination = destination(&args.destination, args.overwrite).await?;
     let (cluster, bar) = (context.metadata.for_backup(), Bar::new("export"));
     let cancel = termination()?;
     let snapshot = match snapshot {
@@ -132,8 +140,10 @@ pub async fn export(args: &ExportArgs, context: &mut Context) -> Result<()> {
     context.output.done(&view, &sentence)
 }
 
-async fn destination(args: &ExportArgs) -> Result<Destination> {
-    let location = args.destination.as_str();
+pub(in crate::commands) async fn destination(
+    location: &str,
+    overwrite: bool,
+) -> Result<Destination> {
     if location == "-" {
         return Err(CliError::usage(
             "cannot export to standard output; name a file",
@@ -144,9 +154,9 @@ async fn destination(args: &ExportArgs) -> Result<Destination> {
     if !location.contains("://") && !is_device && Path::new(location).symlink_metadata().is_err() {
         return Ok(Destination::NewFile(location.into()));
     }
-    if !args.overwrite {
+    if !overwrite {
         return Err(
-            CliError::conflict(format!("the export would overwrite {location}"))
+            CliError::conflict(format!("the image would overwrite {location}"))
                 .hint("add --overwrite to allow that"),
         );
     }

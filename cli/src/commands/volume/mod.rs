@@ -3,7 +3,7 @@
 mod clone;
 mod explain;
 mod handover;
-mod image;
+pub(super) mod image;
 mod migrate;
 mod modify;
 mod orphans;

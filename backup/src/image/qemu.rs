@@ -1,0 +1,144 @@
+//! The disk inside a qcow2, VMDK or similar file, read through `qemu-nbd`.
+//!
+//! Invariant: an image is untrusted, and can name any file or URL as a part of itself. Unless the
+//! caller allows that, QEMU opens no other file. `qemu-img info` opens extents and data files, so the
+//! header is checked for those first.
+
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::process::{Child, Command};
+
+use super::{Image, failure};
+use crate::failure::{Failure, FailureKind as Kind, Result};
+use crate::nbd::NbdClient;
+use crate::repository::writer::Source as _;
+
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(60);
+const CONNECT_PAUSE: Duration = Duration::from_millis(20);
+
+/// The disk that an image of any supported format holds.
+pub struct VirtualDisk {
+    image: Image,
+    /// It is killed on drop, and exits by itself when its client is gone.
+    _server: Option<Child>,
+}
+
+impl VirtualDisk {
+    /// Opens a path or an NBD URL. `follow` allows backing files, data files and VMDK extents.
+    ///
+    /// # Errors
+    /// As [`Image::open`], or if the format cannot be converted here or needs `follow`.
+    pub async fn open(location: &str, follow: bool) -> Result<Self> {
+        let image = Image::open(location, false).await?;
+        let Some(format) = image.format().await? else {
+            return Ok(Self {
+                image,
+                _server: None,
+            });
+        };
+        let driver = format
+            .driver
+            .filter(|_| !location.contains("://"))
+            .ok_or_else(|| format.refusal())?;
+        let failed = |error: io::Error| match error.kind() {
+            ErrorKind::NotFound => format.refusal(),
+            _ => failure(&format!("read the {} image", format.name), &error),
+        };
+        let path = std::path::absolute(location).map_err(failed)?;
+        let header = image.read(0, 512).await.map_err(failed)?;
+        if !follow
+            && (has_external_data(driver, &header)
+                || has_parent(&path, driver).await.map_err(failed)?)
+        {
+            let message = format!(
+                "the {} image refers to other files, such as a backing file or extents",
+                format.name
+            );
+            return Err(Failure::new(Kind::Usage, message)
+                .hint("if you trust the image to read any file here, add --follow-references"));
+        }
+        // QEMU would read the blocks of the parent as zeros.
+        if driver == "vpc" && header[60..64] == 4_u32.to_be_bytes() {
+            return Err(Failure::new(Kind::Usage, "the image is a differencing VHD")
+                .hint("merge it with its parent first"));
+        }
+        serve(&path, driver, follow).await.map_err(failed)
+    }
+
+    /// Its raw contents.
+    pub fn image(&self) -> &Image {
+        &self.image
+    }
+}
+
+fn has_external_data(driver: &str, header: &[u8]) -> bool {
+    /// In the last byte of the incompatible features, from version 3.
+    const QCOW2_DATA_FILE: u8 = 1 << 2;
+    match driver {
+        "qcow2" => header[7] >= 3 && header[79] & QCOW2_DATA_FILE != 0,
+        // A sparse extent without a capacity is only a wrapper of its descriptor.
+        "vmdk" => !header.starts_with(b"KDMV") || header[12..20] == [0; 8],
+        _ => false,
+    }
+}
+
+fn command(program: &str) -> Command {
+    let mut command = Command::new(program);
+    command.stdin(Stdio::null()).kill_on_drop(true);
+    command
+}
+
+async fn has_parent(path: &Path, driver: &str) -> io::Result<bool> {
+    let inspect = command("qemu-img")
+        .args(["info", "--output=json", "-f", driver])
+        .arg(path)
+        .output();
+    let output = tokio::time::timeout(INSPECT_TIMEOUT, inspect).await??;
+    if !output.status.success() {
+        return Err(io::Error::new(
+            ErrorKind::InvalidInput,
+            String::from_utf8_lossy(&output.stderr).trim(),
+        ));
+    }
+    Ok(serde_json::from_slice::<Value>(&output.stdout)?
+        .get("backing-filename")
+        .is_some())
+}
+
+async fn serve(path: &Path, driver: &str, follow: bool) -> io::Result<VirtualDisk> {
+    let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
+    let directory = tempfile::Builder::new().permissions(private).tempdir()?;
+    let socket = directory.path().join("nbd");
+    let mut options = json!({ "driver": driver, "file": { "filename": path.to_string_lossy() } });
+    if !follow {
+        options["backing"] = Value::Null;
+    }
+    let mut server = command("qemu-nbd")
+        .args(["--read-only", "--socket"])
+        .arg(&socket)
+        .arg(format!("json:{options}"))
+        .stdout(Stdio::null())
+        .spawn()?;
+    let connect = async {
+        loop {
+            if let Ok(client) = NbdClient::connect(&socket, "").await {
+                return Ok(client);
+            }
+            if let Some(status) = server.try_wait()? {
+                return Err(io::Error::new(
+                    ErrorKind::InvalidInput,
+                    format!("qemu-nbd ended with {status}"),
+                ));
+            }
+            tokio::time::sleep(CONNECT_PAUSE).await;
+        }
+    };
+    Ok(VirtualDisk {
+        image: Image::of_export(connect).await?,
+        _server: Some(server),
+    })
+}
