@@ -18,7 +18,7 @@ use nbd_client::client::{Ended, Endpoint, OpenSpec};
 
 use crate::cluster::{Cluster, wait_open};
 use crate::failure::{Failure, FailureKind as Kind, Result};
-use crate::mirror::receive::zero;
+use crate::mirror::apply::zero;
 use crate::repository::reader::{self, Contents};
 use crate::{BackupError, Manifest, Progress, Repository, Silent};
 

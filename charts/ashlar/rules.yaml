@@ -395,7 +395,18 @@ groups:
           summary: >-
             The last run of schedule {{ "{{" }} $labels.schedule {{ "}}" }} failed or was skipped
           description: >-
-            `ashlar schedule show` gives the cause. The alert clears when the next run starts.
+            `ashlar schedule show` gives the cause. The alert clears when a run succeeds.
+      - alert: AshlarBackupCorrupt
+        expr: >-
+          max by (schedule) (ashlar_metadata_backup_corrupt{namespace="{{ .Release.Namespace }}"}) > 0
+        for: 0m
+        labels: { severity: warning }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarBackupCorrupt.md"
+          summary: >-
+            Schedule {{ "{{" }} $labels.schedule {{ "}}" }} keeps backups that cannot be restored in full
+          description: >-
+            The repository has lost or corrupted objects. `ashlar schedule show` names the backups.
       - alert: AshlarMirrorSplitBrain
         expr: >-
           max by (mirror) (ashlar_metadata_mirror_split_brain{namespace="{{ .Release.Namespace }}"}) > 0
@@ -410,8 +421,9 @@ groups:
       - alert: AshlarMirrorLag
         expr: >-
           max by (mirror) (ashlar_metadata_mirror_lag_seconds{namespace="{{ .Release.Namespace }}"})
-          > 2 * max by (mirror) (ashlar_metadata_mirror_interval_seconds{namespace="{{ .Release.Namespace }}"}) + 300
-        for: 0m
+          > 2 * max by (mirror) (ashlar_metadata_mirror_interval_seconds{namespace="{{ .Release.Namespace }}"}) + 30
+          or on () max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarMirrorLag"}) > 0
+        for: 5m
         labels: { severity: warning }
         annotations:
           runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarMirrorLag.md"

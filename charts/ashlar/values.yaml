@@ -483,6 +483,10 @@ backups:
   repository: ""
   # Entry of the Secret with that repository's encryption key. Empty for an unencrypted repository.
   repositoryKey: ""
+  # Further `AWS_*` variables of the S3 client, such as `AWS_VIRTUAL_HOSTED_STYLE_REQUEST: "true"`. They override the Secret.
+  storeOptions: {}
+  # Time in which schedules read back all their data once, such as `7d`. Empty for 30 days; `0s` checks only that it exists.
+  verifyPeriod: ""
   # A VolumeSnapshotClass that backs up to that repository. Requires `snapshots.enabled`.
   snapshotClass:
     # Name of the class.

@@ -166,6 +166,18 @@ pub const SCHEDULE_FAILING: Metric = Metric::gauge(
     &["schedule"],
     "1 if the schedule's last run failed or its latest due run was skipped, otherwise 0",
 );
+pub(crate) const BACKUP_VERIFICATION_AGE: Metric = Metric::gauge(
+    "ashlar_metadata_backup_verification_age_seconds",
+    Unit::Seconds,
+    &["schedule"],
+    "Time since the schedule last verified a share of its backups",
+);
+pub(crate) const BACKUP_CORRUPT: Metric = Metric::gauge(
+    "ashlar_metadata_backup_corrupt",
+    Unit::Count,
+    &["schedule"],
+    "1 if that verification found a backup that cannot be restored in full, otherwise 0",
+);
 /// The age of standbys.
 pub const MIRROR_LAG: Metric = Metric::gauge(
     "ashlar_metadata_mirror_lag_seconds",
@@ -290,6 +302,8 @@ pub const ALL: &[Metric] = &[
     SCRUB_AGE,
     SCRUB_UNMENDED,
     SCHEDULE_FAILING,
+    BACKUP_VERIFICATION_AGE,
+    BACKUP_CORRUPT,
     MIRROR_LAG,
     MIRROR_INTERVAL,
     MIRROR_SPLIT,

@@ -33,7 +33,8 @@ impl pb::MirrorState {
 impl pb::Mirror {
     /// What the peer is told.
     pub fn summary(&self) -> pb::MirrorSummary {
-        let points = self.points.iter().map(|point| pb::MirrorPoint {
+        let own = self.points.iter().filter(|point| !point.inherited);
+        let points = own.map(|point| pb::MirrorPoint {
             snapshots: Vec::new(),
             ..point.clone()
         });

@@ -220,7 +220,7 @@ fn mirrors_change_roles_among_faults() {
         }
     }
     assert!(failed.is_empty(), "these mirror seeds failed: {failed:?}");
-    let totals = runs.iter().fold([0; 7], |totals, c| {
+    let totals = runs.iter().fold([0; 8], |totals, c| {
         let counts = [
             c.transfers,
             c.resumptions,
@@ -229,6 +229,7 @@ fn mirrors_change_roles_among_faults() {
             c.splits,
             c.resyncs,
             c.damages,
+            c.successions,
         ];
         std::array::from_fn(|i| totals[i] + counts[i])
     });

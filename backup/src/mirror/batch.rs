@@ -8,6 +8,7 @@ use crate::failure::{Failure, FailureKind as Kind, Result};
 
 /// Plain data per batch.
 pub const DATA_BYTES_MAX: u64 = 1 << 20;
+const DATA_BYTES_MIN: u64 = 64 << 10;
 const RUNS_MAX: usize = 1024;
 /// Batches that are read or written at once.
 pub(super) const IN_FLIGHT: usize = 4;
@@ -19,10 +20,23 @@ const ZSTD_LEVEL: i32 = 1;
 #[derive(Default)]
 pub(super) struct Runs {
     pub runs: Vec<Run>,
+    /// Including what the rate limit leaves unused.
     data_bytes: u64,
 }
 
 impl Runs {
+    /// An empty batch that takes about a second at this rate limit, if there is one.
+    pub fn for_rate(bytes_per_second: u64) -> Self {
+        let capacity = match bytes_per_second {
+            0 => DATA_BYTES_MAX,
+            rate => rate.min(DATA_BYTES_MAX).next_multiple_of(DATA_BYTES_MIN),
+        };
+        Self {
+            runs: Vec::new(),
+            data_bytes: DATA_BYTES_MAX - capacity,
+        }
+    }
+
     pub fn is_full(&self) -> bool {
         self.data_bytes == DATA_BYTES_MAX || self.runs.len() == RUNS_MAX
     }

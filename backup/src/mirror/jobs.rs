@@ -10,6 +10,7 @@ use ashlar_proto::rpc::metadata::advance_mirror_request::Step;
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, spawn_local};
 
+use super::turns::Class;
 use super::{Context, receive};
 use crate::failure::{Failure, FailureKind as Kind, Result};
 
@@ -170,10 +171,14 @@ async fn execute(context: &Context, mirror: pb::Mirror, cancel: Cancel) -> Resul
                 .map(drop)
         }
         pb::MirrorStep::Receive => {
-            let _turn = cancel
-                .or(async { Ok(context.transfers.acquire().await) })
+            let class = match mirror.points.iter().any(|p| !p.inherited && !p.damaged) {
+                true => Class::Incremental,
+                false => Class::Initial,
+            };
+            let turn = cancel
+                .or(async { Ok(context.transfers.acquire(class).await) })
                 .await?;
-            receive::receive(context, &mirror, &cancel).await
+            receive::receive(context, &mirror, &turn, &cancel).await
         }
         pb::MirrorStep::RollBack => receive::roll_back(context, &mirror, &cancel).await,
     }

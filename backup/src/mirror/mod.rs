@@ -6,13 +6,15 @@
 //!   leader, and executes the steps that the leader derives.
 //! - Memory grows with the number of concurrent transfers, never with the size of a volume.
 
+pub(crate) mod apply;
 pub mod batch;
 mod control;
 mod jobs;
 mod link;
-pub(crate) mod receive;
+mod receive;
 mod send;
 mod server;
+mod turns;
 
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -24,11 +26,12 @@ use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::rpc::metadata::advance_mirror_request::Step;
 use ashlar_proto::rpc::mirror::{Entry, ListResponse};
 use tokio::net::TcpListener;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
 
 use self::jobs::Jobs;
 use self::link::Link;
+use self::turns::Turns;
 use crate::Cluster;
 use crate::failure::{Failure, FailureKind as Kind, Result};
 
@@ -55,7 +58,7 @@ struct Context {
     cluster: Cluster,
     link: Link,
     pool: Option<String>,
-    transfers: Semaphore,
+    transfers: Turns,
 }
 
 /// Runs a worker until `shutdown` completes.
@@ -71,7 +74,7 @@ pub async fn run(
         cluster: cluster.clone(),
         link: Link::new(&config.peer, config.link_tls.clone())?,
         pool: config.pool,
-        transfers: Semaphore::new(config.concurrency),
+        transfers: Turns::new(config.concurrency),
     });
     let (problems, published) = watch::channel(HashMap::new());
     let serve = server::serve(

@@ -2,69 +2,93 @@
 //!
 //! Invariant: a checkpoint covers only flushed writes.
 
-use std::io;
 use std::pin::pin;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ashlar_platform::random::request_id;
 use ashlar_proto::ids::{ClientId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::rpc::metadata::advance_mirror_request::Step;
-use ashlar_proto::rpc::mirror::{Batch, ReadRequest};
+use ashlar_proto::rpc::mirror::ReadRequest;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use nbd_client::block_io::BlockIo;
 use nbd_client::client::{Ended, Endpoint, OpenSpec};
 use nbd_client::revert::Revert;
-use prost::Message as _;
+use tokio::time::Instant;
 
+use super::apply::{Pass, cannot_write, write, zero};
 use super::jobs::Cancel;
 use super::send::{id_of, snapshot_of};
+use super::turns::Turn;
 use super::{Context, batch, link};
 use crate::cluster::wait_open;
 use crate::failure::{Failure, FailureKind as Kind, Result};
 use crate::{Cluster, create};
 
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(3);
-/// Bytes that one request zeroes.
-const ZERO_BYTES_MAX: u64 = 1 << 30;
 
-/// Receives the point of the mirror's step, or resumes that.
-pub(super) async fn receive(context: &Context, mirror: &pb::Mirror, cancel: &Cancel) -> Result<()> {
-    let points = cancel
-        .or(context.link.describe(mirror, false))
-        .await?
-        .points;
-    let point = points
+/// Receives the point of the mirror's step, or resumes that, until the turn ends.
+pub(super) async fn receive(
+    context: &Context,
+    mirror: &pb::Mirror,
+    turn: &Turn<'_>,
+    cancel: &Cancel,
+) -> Result<()> {
+    let described = cancel.or(context.link.describe(mirror, true)).await?;
+    let point = described
+        .points
         .into_iter()
         .find(|p| p.point_id == mirror.step_point_id);
     let point =
         point.ok_or_else(|| Failure::new(Kind::Conflict, "the peer no longer has the point"))?;
     grow(&context.cluster, mirror, &point).await?;
-    let attempt = Attempt::begin(&context.cluster, mirror, Some(point), cancel).await?;
+    let attempt = Attempt::begin(
+        &context.cluster,
+        mirror,
+        Some(point),
+        described.volumes,
+        cancel,
+    )
+    .await?;
     let transfer = attempt.mirror.transfer.clone().unwrap_or_default();
-    if transfer.position.is_none() {
+    if transfer.position.is_none() && !transfer.overwrites {
         attempt.restore(&transfer.base_id).await?;
         attempt.checkpoint(pb::MirrorPosition::default(), 0).await?;
     }
-    let (mut position, mut bytes) = (transfer.position.unwrap_or_default(), transfer.bytes);
-    let (mut peer, count) = (context.link.connect(), attempt.mirror.volumes.len() as u32);
+    let mut position = transfer.position.unwrap_or_default();
+    let pass = match (transfer.overwrites, transfer.zeros_last) {
+        (true, _) => Pass::Overwrite,
+        (false, true) => Pass::Data,
+        (false, false) => Pass::All,
+    };
+    let mut pull = Pull {
+        attempt: &attempt,
+        transfer: &transfer,
+        turn,
+        peer: context.link.connect(),
+        bytes: transfer.bytes,
+        may_have_zeros: position != pb::MirrorPosition::default(),
+    };
+    let (count, start_of) = (attempt.mirror.volumes.len() as u32, |volume| {
+        pb::MirrorPosition { volume, offset: 0 }
+    });
     while position.volume < count {
-        let request = ReadRequest {
-            name: mirror.name.clone(),
-            point_id: transfer.point_id.clone(),
-            base_id: transfer.base_id.clone(),
-            position: Some(position),
-        };
-        let before = bytes;
-        attempt.pull(&mut peer, request, &mut bytes).await?;
-        position = pb::MirrorPosition {
-            volume: position.volume + 1,
-            offset: 0,
-        };
-        if bytes > before || position.volume == count {
-            attempt.checkpoint(position, bytes).await?;
+        let before = pull.bytes;
+        if !pull.volume(position, pass).await? {
+            return Ok(());
+        }
+        position = start_of(position.volume + 1);
+        if pull.bytes > before && position.volume < count {
+            attempt.checkpoint(position, pull.bytes).await?;
         }
     }
+    if pass == Pass::Data && pull.may_have_zeros {
+        for volume in 0..count {
+            pull.volume(start_of(volume), Pass::Zeros).await?;
+        }
+    }
+    let bytes = pull.bytes;
+    attempt.checkpoint(position, bytes).await?;
     tracing::debug!(mirror = mirror.name, bytes, "received a point");
     Ok(())
 }
@@ -75,7 +99,7 @@ pub(super) async fn roll_back(
     mirror: &pb::Mirror,
     cancel: &Cancel,
 ) -> Result<()> {
-    let attempt = Attempt::begin(&context.cluster, mirror, None, cancel).await?;
+    let attempt = Attempt::begin(&context.cluster, mirror, None, Vec::new(), cancel).await?;
     let newest = attempt.mirror.points.last().ok_or_else(point_is_gone)?;
     attempt.restore(&newest.point_id).await?;
     attempt.checkpoint(pb::MirrorPosition::default(), 0).await?;
@@ -123,6 +147,7 @@ impl<'a> Attempt<'a> {
         cluster: &'a Cluster,
         mirror: &pb::Mirror,
         point: Option<pb::MirrorPoint>,
+        volumes: Vec<pb::StandbyVolume>,
         cancel: &'a Cancel,
     ) -> Result<Self> {
         let client = ClientId::generate();
@@ -130,6 +155,7 @@ impl<'a> Attempt<'a> {
             client_id: client.to_vec(),
             attempt: mirror.attempt,
             point,
+            volumes,
         });
         let mirror = cluster
             .advance(mirror, "begin to write the standby", begin)
@@ -229,17 +255,34 @@ impl<'a> Attempt<'a> {
             .map(drop)
             .map_err(|error| Failure::new(Kind::Other, format!("cannot roll it back: {error}")))
     }
+}
 
-    /// Writes the rest of one volume, and adds what it received to `bytes`.
-    async fn pull(
-        &self,
-        peer: &mut link::Client,
-        request: ReadRequest,
-        bytes: &mut u64,
-    ) -> Result<()> {
-        let volume = request.position.unwrap_or_default().volume;
-        let opened = self.cancel.or(async {
-            let response = peer
+/// The reads of an attempt from the peer.
+struct Pull<'a> {
+    attempt: &'a Attempt<'a>,
+    transfer: &'a pb::MirrorTransfer,
+    turn: &'a Turn<'a>,
+    peer: link::Client,
+    /// Received so far, also by earlier attempts.
+    bytes: u64,
+    may_have_zeros: bool,
+}
+
+impl Pull<'_> {
+    /// Writes the rest of one volume. Returns `false` if the turn ended first. A pass of zeros has no
+    /// checkpoints, and so keeps its turn.
+    async fn volume(&mut self, from: pb::MirrorPosition, pass: Pass) -> Result<bool> {
+        let (attempt, volume, start) = (self.attempt, from.volume, from.offset);
+        let request = ReadRequest {
+            name: attempt.mirror.name.clone(),
+            point_id: self.transfer.point_id.clone(),
+            base_id: self.transfer.base_id.clone(),
+            position: Some(from),
+            zeros_only: pass == Pass::Zeros,
+        };
+        let opened = attempt.cancel.or(async {
+            let response = self
+                .peer
                 .read(request)
                 .await
                 .map_err(|status| link::failure(&status))?;
@@ -249,57 +292,51 @@ impl<'a> Attempt<'a> {
             Ok((batches.try_next().await?, batches))
         });
         // An unchanged volume is not opened, which leaves it to rebuilds and scrubs.
-        let (Some(first), later) = opened.await? else {
-            return Ok(());
-        };
-        let written = self.with_volume(volume as usize, async |target, _| {
-            let writes = stream::iter([Ok(first)])
-                .chain(later)
-                .map_ok(|batch| write(target, batch));
+        let (first, later) = opened.await?;
+        if first.is_none() && pass != Pass::Overwrite {
+            return Ok(true);
+        }
+        let mut is_complete = false;
+        let written = attempt.with_volume(volume as usize, async |target, size_bytes| {
+            let (mut queued, mut offset) = (start, start);
+            let writes = stream::iter(first.map(Ok)).chain(later).map_ok(|batch| {
+                let end = batch
+                    .runs
+                    .last()
+                    .map_or(queued, |run| run.offset.saturating_add(run.length));
+                let span = std::mem::replace(&mut queued, end)..end;
+                self.may_have_zeros |= batch.runs.iter().any(|run| run.zeros);
+                write(target, batch, span, pass)
+            });
             // In order, so that all blocks below an offset are written.
             let mut writes = pin!(writes.try_buffered(batch::IN_FLIGHT));
             let mut saved = Instant::now();
-            while let Some((offset, received)) = writes.try_next().await? {
-                *bytes += received;
-                if saved.elapsed() >= CHECKPOINT_INTERVAL {
+            while let Some((end, received)) = writes.try_next().await? {
+                (offset, self.bytes) = (end, self.bytes + received);
+                if pass == Pass::Zeros {
+                    continue;
+                }
+                let yields = self.turn.must_yield(Instant::now());
+                if yields || saved.elapsed() >= CHECKPOINT_INTERVAL {
                     target.flush().await.map_err(cannot_write)?;
-                    self.checkpoint(pb::MirrorPosition { volume, offset }, *bytes)
+                    attempt
+                        .checkpoint(pb::MirrorPosition { volume, offset }, self.bytes)
                         .await?;
                     saved = Instant::now();
                 }
+                if yields {
+                    return Ok(());
+                }
             }
+            if pass == Pass::Overwrite {
+                zero(target, offset, size_bytes)
+                    .await
+                    .map_err(cannot_write)?;
+            }
+            is_complete = true;
             Ok(())
         });
-        written.await
+        written.await?;
+        Ok(is_complete)
     }
-}
-
-/// Returns the end of the batch in the volume, and its size on the link.
-async fn write(target: &BlockIo, batch: Batch) -> Result<(u64, u64)> {
-    let received = batch.encoded_len() as u64;
-    let pieces = batch::blocking(move || batch::decode(batch)).await?;
-    let end = pieces.last().map_or(0, |(run, _)| run.offset + run.length);
-    let writes = stream::iter(pieces).map(async |(run, data)| match run.zeros {
-        true => zero(target, run.offset, run.offset + run.length).await,
-        false => target.write(run.offset, data).await,
-    });
-    let written: io::Result<()> = writes
-        .buffer_unordered(batch::RUNS_IN_FLIGHT)
-        .try_collect()
-        .await;
-    written.map(|()| (end, received)).map_err(cannot_write)
-}
-
-pub(crate) async fn zero(target: &BlockIo, start: u64, end: u64) -> io::Result<()> {
-    for offset in (start..end).step_by(ZERO_BYTES_MAX as usize) {
-        target
-            .write_zeroes(offset, ZERO_BYTES_MAX.min(end - offset))
-            .await?;
-    }
-    Ok(())
-}
-
-#[expect(clippy::needless_pass_by_value, reason = "an argument of map_err")]
-fn cannot_write(error: io::Error) -> Failure {
-    Failure::new(Kind::Other, format!("cannot write it: {error}"))
 }

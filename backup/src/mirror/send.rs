@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use super::batch::{self, Runs};
 use super::server::Item;
+use super::turns::{Class, Turn, Turns};
 use crate::failure::{Failure, FailureKind as Kind, Result};
 use crate::{Cluster, create};
 
@@ -70,9 +71,31 @@ pub(super) fn snapshot_of(mirror: &pb::Mirror, snapshot: &pb::MirrorSnapshot) ->
 
 pub(super) async fn send(
     cluster: &Cluster,
-    request: &ReadRequest,
+    turns: &Turns,
+    mut request: ReadRequest,
     sink: &mpsc::Sender<Item>,
 ) -> Result<()> {
+    let class = if request.base_id.is_empty() {
+        Class::Initial
+    } else {
+        Class::Incremental
+    };
+    loop {
+        let turn = turns.acquire(class).await;
+        match send_slice(cluster, &request, &turn, sink).await? {
+            Some(offset) => request.position.get_or_insert_default().offset = offset,
+            None => return resolve(cluster, &request).await.map(drop),
+        }
+    }
+}
+
+/// Returns the offset at which to continue, if it stopped early.
+async fn send_slice(
+    cluster: &Cluster,
+    request: &ReadRequest,
+    turn: &Turn<'_>,
+    sink: &mpsc::Sender<Item>,
+) -> Result<Option<u64>> {
     let source = resolve(cluster, request).await?;
     let id = SnapshotId::from_slice(&source.snapshot.snapshot_id).unwrap_or_default();
     let (lists, offset) = (
@@ -86,44 +109,46 @@ pub(super) async fn send(
             .map_err(cannot_list)?,
         has_base: source.base.is_some(),
         rest: None,
+        zeros_only: request.zeros_only,
+        bytes_per_second: source.bytes_per_second,
     };
     // A volume that was never attached has no changes, and no replicas to open.
-    if let Some(first) = changes.next().await? {
-        let reader = create::open(cluster, &source.snapshot).await?;
-        let later = stream::try_unfold(changes, async |mut changes| {
-            Ok(changes.next().await?.map(|runs| (runs, changes)))
-        });
-        let batches = stream::iter([Ok(first)])
-            .chain(later)
-            .map_ok(|runs| read(&reader, runs));
-        pace(
-            cluster,
-            request,
-            source.bytes_per_second,
-            batches.try_buffered(batch::IN_FLIGHT),
-            sink,
-        )
-        .await?;
-        create::close(reader, &source.snapshot).await;
-    }
-    resolve(cluster, request).await.map(drop)
+    let Some(first) = changes.next().await? else {
+        return Ok(None);
+    };
+    let reader = create::open(cluster, &source.snapshot).await?;
+    let later = stream::try_unfold(changes, async |mut changes| {
+        Ok(changes.next().await?.map(|runs| (runs, changes)))
+    });
+    let batches = stream::iter([Ok(first)])
+        .chain(later)
+        .map_ok(|runs| read(&reader, runs));
+    let stopped = pace(
+        cluster,
+        request,
+        source.bytes_per_second,
+        batches.try_buffered(batch::IN_FLIGHT),
+        turn,
+        sink,
+    )
+    .await?;
+    create::close(reader, &source.snapshot).await;
+    Ok(stopped)
 }
 
-/// Sends batches within the mirror's rate limit.
+/// Sends batches within the mirror's rate limit, until that changes or the turn ends.
 async fn pace(
     cluster: &Cluster,
     request: &ReadRequest,
-    mut bytes_per_second: u64,
+    bytes_per_second: u64,
     batches: impl futures::Stream<Item = Result<Batch>>,
+    turn: &Turn<'_>,
     sink: &mpsc::Sender<Item>,
-) -> Result<()> {
+) -> Result<Option<u64>> {
     let mut batches = pin!(batches);
     let (mut due, mut refreshed) = (Instant::now(), Instant::now());
     while let Some(batch) = batches.try_next().await? {
-        if refreshed.elapsed() >= REFRESH {
-            bytes_per_second = resolve(cluster, request).await?.bytes_per_second;
-            refreshed = Instant::now();
-        }
+        let end = batch.runs.last().map(|run| run.offset + run.length);
         if bytes_per_second > 0 {
             let cost =
                 Duration::from_secs_f64(batch.encoded_len() as f64 / bytes_per_second as f64);
@@ -132,27 +157,39 @@ async fn pace(
         }
         let sent = sink.send(Ok(Some(batch))).await;
         sent.map_err(|_| Failure::new(Kind::Unavailable, "the peer closed the transfer"))?;
+        if turn.must_yield(Instant::now()) {
+            return Ok(end);
+        }
+        if refreshed.elapsed() >= REFRESH {
+            if resolve(cluster, request).await?.bytes_per_second != bytes_per_second {
+                return Ok(end);
+            }
+            refreshed = Instant::now();
+        }
     }
-    Ok(())
+    Ok(None)
 }
 
 /// The changed extents, grouped into batches.
 struct Changes {
     extents: Extents,
-    /// Without a base the target is zeroed, so holes are skipped.
+    /// Without a base the receiver zeroes the holes, so they are skipped.
     has_base: bool,
+    zeros_only: bool,
     rest: Option<Extent>,
+    bytes_per_second: u64,
 }
 
 impl Changes {
     async fn next(&mut self) -> Result<Option<Vec<Run>>> {
-        let mut batch = Runs::default();
+        let mut batch = Runs::for_rate(self.bytes_per_second);
         while !batch.is_full() {
             let extent = match self.rest.take() {
                 None => self.extents.next().await.map_err(cannot_list)?,
                 rest => rest,
             };
             match extent {
+                Some(extent) if extent.data && self.zeros_only => {}
                 Some(extent) if extent.data || self.has_base => self.rest = batch.add(extent),
                 Some(_) => {}
                 None => break,

@@ -14,11 +14,12 @@ use ashlar_proto::rpc::mirror::{
 };
 use futures::Stream;
 use tokio::net::TcpListener;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_local;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
+use super::turns::Turns;
 use super::{link, send};
 use crate::Cluster;
 use crate::failure::{Failure, FailureKind as Kind, Result};
@@ -47,7 +48,7 @@ pub(super) async fn serve(
         .layer(GuardLayer)
         .add_service(MirrorLinkServer::new(service))
         .serve_with_incoming(Incoming::new(listener, tls));
-    let turns = Rc::new(Semaphore::new(concurrency));
+    let turns = Rc::new(Turns::new(concurrency));
     let transfers = async {
         while let Some((request, sink)) = requested.recv().await {
             spawn_local(transfer(cluster.clone(), turns.clone(), request, sink));
@@ -61,14 +62,11 @@ pub(super) async fn serve(
 
 async fn transfer(
     cluster: Cluster,
-    turns: Rc<Semaphore>,
+    turns: Rc<Turns>,
     request: ReadRequest,
     sink: mpsc::Sender<Item>,
 ) {
-    let sent = async {
-        let _turn = turns.acquire().await;
-        Box::pin(send::send(&cluster, &request, &sink)).await
-    };
+    let sent = Box::pin(send::send(&cluster, &turns, request, &sink));
     tokio::select! {
         result = sent => drop(sink.send(result.map(|()| None)).await),
         () = sink.closed() => {}

@@ -1,4 +1,4 @@
-//! The backup worker, which executes runs for the metadata leader (rules J1 to J10).
+//! The backup worker, which executes runs for the metadata leader (rules J1 to J11).
 //!
 //! Invariants:
 //! - Every poll reports every run that the worker holds, with its result once it has one. A run is
@@ -7,6 +7,7 @@
 //! - Runs continue while the metadata cluster is unreachable (J4, J7).
 
 mod request;
+mod scheduled;
 mod task;
 
 use std::path::PathBuf;
@@ -18,16 +19,17 @@ use ashlar_proto::backup_request::DEFAULT_REPOSITORY;
 use ashlar_proto::rpc::metadata as pb;
 use tonic::{Code, Status};
 
-use self::task::Task;
-use crate::create::{Backup, Options, Subject};
+use self::task::{Found, Task};
 use crate::failure::{Failure, FailureKind, Result};
-use crate::{Cluster, Location, Silent};
+use crate::{Cluster, Location};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit for the last poll, which reports interrupted runs.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for a run, per volume.
 const VOLUME_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+
+const VERIFY_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Retries of the requests of a run.
 const RUN_POLICY: RetryPolicy = RetryPolicy {
@@ -70,6 +72,7 @@ pub fn unique_name() -> String {
 pub struct Worker {
     client: FailoverClient,
     config: Config,
+    verify_period: Duration,
     runs: Vec<(pb::BackupRunId, Task)>,
 }
 
@@ -80,7 +83,18 @@ impl Worker {
         Self {
             client,
             config,
+            verify_period: VERIFY_PERIOD,
             runs: Vec::new(),
+        }
+    }
+
+    /// Sets the time in which scheduled runs read all their data once: 30 days by default. With zero
+    /// they check only that it exists.
+    #[must_use]
+    pub fn verify_period(self, verify_period: Duration) -> Self {
+        Self {
+            verify_period,
+            ..self
         }
     }
 
@@ -168,37 +182,18 @@ impl Worker {
         for job in response.assigned {
             let id = job.id.clone().unwrap_or_default();
             let cluster = Cluster::new(self.client.clone(), RUN_POLICY);
-            let location = self.location(&job);
+            let (location, period) = (self.location(&job), self.verify_period);
             let limit = VOLUME_TIMEOUT * job.volume_ids.len().max(1) as u32;
             let task = Task::spawn(job.schedule.clone(), limit, move || async move {
                 match job.request.clone() {
-                    Some(request) => request::execute(&cluster, &location?, request).await,
-                    None => execute(cluster, location?, job).await.map(|()| Vec::new()),
+                    Some(request) => Ok(Found {
+                        backups: request::execute(&cluster, &location?, request).await?,
+                        ..Found::default()
+                    }),
+                    None => scheduled::execute(&cluster, &location?, &job, period).await,
                 }
             });
             self.runs.push((id, task));
         }
-    }
-}
-
-async fn execute(cluster: Cluster, location: Location, job: pb::BackupJob) -> Result<()> {
-    let repository = match job.create_repository {
-        true => location.open_or_create().await?,
-        false => location.open().await?,
-    };
-    let backup = Backup {
-        cluster: &cluster,
-        repository: &repository,
-        options: Options {
-            schedule: Some(job.schedule),
-            keep: Some(job.keep),
-            ..Options::default()
-        },
-        progress: &Silent,
-    };
-    backup.run(Subject::Volumes(job.volume_ids)).await?.result?;
-    match job.skipped_volumes.is_empty() {
-        true => Ok(()),
-        false => Err(Failure::new(FailureKind::Conflict, job.skipped_volumes)),
     }
 }

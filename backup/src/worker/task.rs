@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use ashlar_proto::rpc::metadata::{BackupInfo, BackupRunOutcome as Outcome, BackupRunResult};
+use ashlar_proto::rpc::metadata::{
+    BackupInfo, BackupRunOutcome as Outcome, BackupRunResult, BackupVerification,
+};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
@@ -20,8 +22,22 @@ use crate::failure::{Failure, FailureKind, Result};
 /// Time limit without progress. A backup may wait an hour for garbage collection.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 
-/// The backups that a request returns.
-type Found = Vec<BackupInfo>;
+/// What a run reports.
+#[derive(Default)]
+pub(super) struct Found {
+    /// Of a request.
+    pub backups: Vec<BackupInfo>,
+    pub verification: Option<BackupVerification>,
+    /// Set if the run failed all the same.
+    pub failure: Option<Failure>,
+}
+
+fn describe(failure: Failure) -> String {
+    match failure.hint {
+        Some(hint) => format!("{failure} (hint: {hint})"),
+        None => failure.message,
+    }
+}
 
 pub(super) struct Task {
     schedule: String,
@@ -71,7 +87,13 @@ impl Task {
     pub fn result(&mut self, now: Instant) -> Option<BackupRunResult> {
         if self.result.is_none() {
             match self.check(now)? {
-                Ok(backups) => self.finish(Outcome::Done, String::new()).backups = backups,
+                Ok(found) => {
+                    let result = match found.failure {
+                        None => self.finish(Outcome::Done, String::new()),
+                        Some(failure) => self.finish(Outcome::Failed, describe(failure)),
+                    };
+                    (result.backups, result.verification) = (found.backups, found.verification);
+                }
                 Err(message) => _ = self.finish(Outcome::Failed, message),
             }
         }
@@ -95,10 +117,7 @@ impl Task {
         let hours = |time: Duration| time.as_secs() / 3600;
         let message = match self.completion.try_recv() {
             Ok(Ok(found)) => return Some(Ok(found)),
-            Ok(Err(failure)) => match failure.hint {
-                Some(hint) => format!("{failure} (hint: {hint})"),
-                None => failure.message,
-            },
+            Ok(Err(failure)) => describe(failure),
             Err(TryRecvError::Closed) => "the run panicked: report this bug".to_owned(),
             Err(_) if now - self.started >= self.limit => {
                 format!("timed out after {} hours", hours(self.limit))
@@ -122,6 +141,7 @@ impl Task {
             outcome: outcome.into(),
             message,
             backups: Vec::new(),
+            verification: None,
         })
     }
 }
@@ -240,7 +260,7 @@ mod tests {
         for _ in 0..2 {
             let mut task = Task::spawn("nightly".into(), LIMIT, || async {
                 assert_ne!(umask(Mode::XOTH), Mode::XOTH);
-                Ok(Vec::new())
+                Ok(Found::default())
             });
             assert_eq!(wait(&mut task).outcome(), Outcome::Done);
         }

@@ -87,7 +87,7 @@ storageClasses:
     encryption: { secretName: vault }
 encryption: { vault: { audience: vault, address: "https://vault.vault:8200", caCert: "-----BEGIN CERTIFICATE-----", port: 8200 } }
 snapshots: { enabled: true, default: true, deletionPolicy: Retain, groups: { enabled: true, className: ashlar-groups } }
-backups: { enabled: true, secretName: backups, repository: "s3://bucket/ashlar", repositoryKey: key }
+backups: { enabled: true, secretName: backups, repository: "s3://bucket/ashlar", repositoryKey: key, verifyPeriod: 7d, storeOptions: { AWS_REGION: eu-1, AWS_CHECKSUM_ALGORITHM: sha256 } }
 mirroring: { enabled: true, peer: "mirror.example.com:7430", linkSecretName: link, pool: fast, service: { annotations: { example.com/a: b } } }
 csiAddons: { enabled: true }
 snapshotMetadata: { enabled: true, tlsSecretName: snapshot-metadata, caCert: "-----BEGIN CERTIFICATE-----", audience: backup, port: 443 }

@@ -27,8 +27,9 @@ tests:
       - { series: 'ashlar_metadata_attachments_silent{namespace="ashlar-system",pod="m1"}', values: 0x59 1x89 }
       - { series: 'ashlar_metadata_scrub_unmended_blocks{namespace="ashlar-system",pod="m1"}', values: 0x59 1x89 }
       - { series: 'ashlar_metadata_schedule_failing{namespace="ashlar-system",pod="m1",schedule="nightly"}', values: 0x59 1x89 }
+      - { series: 'ashlar_metadata_backup_corrupt{namespace="ashlar-system",pod="m1",schedule="nightly"}', values: 0x59 1x89 }
       - { series: 'ashlar_metadata_mirror_split_brain{namespace="ashlar-system",pod="m1",mirror="db"}', values: 0x59 1x89 }
-      - { series: 'ashlar_metadata_mirror_lag_seconds{namespace="ashlar-system",pod="m1",mirror="db"}', values: 420x59 421x89 }
+      - { series: 'ashlar_metadata_mirror_lag_seconds{namespace="ashlar-system",pod="m1",mirror="db"}', values: 150x59 151x89 }
       - { series: 'ashlar_metadata_mirror_interval_seconds{namespace="ashlar-system",pod="m1",mirror="db"}', values: 60x149 }
       - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarVolumeUnavailable"}', values: 0x59 1x89 }
       - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarReplicaRolledBack"}', values: 0x59 1x89 }
@@ -106,6 +107,7 @@ tests:
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarBadBlocks",severity="warning",instance_node="n1",path="/dev/sda",disk="a"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarUnmendedBlocks",severity="critical"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarScheduleFailed",severity="warning",schedule="nightly"}' }
+          - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarBackupCorrupt",severity="warning",schedule="nightly"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarMirrorSplitBrain",severity="critical",mirror="db"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarMirrorLag",severity="warning",mirror="db"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarShareUnserved",severity="critical"}' }

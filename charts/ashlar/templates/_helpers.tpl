@@ -298,14 +298,20 @@ seLinuxOptions:
 
 {{/* The credentials of backup repositories: .Values.backups */}}
 {{- define "ashlar.env.repository" -}}
+{{- range $variable, $value := $.storeOptions }}
+- name: {{ $variable }}
+  value: {{ $value | quote }}
+{{- end }}
 {{- if $.secretName }}
 {{- range $variable := list "AWS_ENDPOINT_URL" "AWS_REGION" "AWS_ACCESS_KEY_ID" "AWS_SECRET_ACCESS_KEY" "AWS_SESSION_TOKEN" "AWS_ENDPOINT_URL_STS" "HTTPS_PROXY" "HTTP_PROXY" "NO_PROXY" }}
+{{- if not (hasKey ($.storeOptions | default dict) $variable) }}
 - name: {{ $variable }}
   valueFrom:
     secretKeyRef:
       name: {{ $.secretName }}
       key: {{ $variable }}
       optional: true
+{{- end }}
 {{- end }}
 # Trust the image's CAs and those in the Secret. Either variable alone would replace the image's.
 - name: SSL_CERT_FILE

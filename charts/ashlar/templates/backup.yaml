@@ -53,6 +53,9 @@ spec:
             - worker
             - --log=$(ASHLAR_LOG)
             - --concurrency={{ dig "concurrency" 2 $b }}
+            {{- with $b.verifyPeriod }}
+            - --verify-period={{ . }}
+            {{- end }}
             {{- with $b.repositoryKey }}
             - --repository-key-file=/etc/ashlar/backup/{{ . }}
             {{- end }}

@@ -134,6 +134,24 @@ impl RunView {
 }
 
 #[derive(Serialize)]
+struct VerificationView {
+    unix_ms: u64,
+    read_bytes: u64,
+    problem: Option<String>,
+}
+
+impl VerificationView {
+    fn text(&self) -> String {
+        let found = self.problem.as_deref().unwrap_or("no problem found");
+        format!(
+            "{}, {} read: {found}",
+            output::time(self.unix_ms),
+            crate::size::format(self.read_bytes)
+        )
+    }
+}
+
+#[derive(Serialize)]
 struct ScheduleView {
     id: String,
     name: String,
@@ -155,6 +173,7 @@ struct ScheduleView {
     runs: u64,
     failures: u64,
     skips: u64,
+    verification: Option<VerificationView>,
 }
 
 impl ScheduleView {
@@ -178,6 +197,14 @@ impl ScheduleView {
             skipped: schedule.skipped.as_ref().map(RunView::new),
             succeeded_unix_ms: schedule.succeeded_unix_ms,
             runs: schedule.runs,
+            verification: schedule
+                .verification
+                .as_ref()
+                .map(|found| VerificationView {
+                    unix_ms: found.unix_ms,
+                    read_bytes: found.bytes,
+                    problem: given(&found.problem),
+                }),
             failures: schedule.failures,
             skips: schedule.skips,
         }
@@ -357,6 +384,12 @@ async fn show(name: &str, context: &mut Context) -> Result<()> {
         ("Next", view.next()),
         ("Last", text(&view.last)),
         ("Last success", output::time(view.succeeded_unix_ms)),
+        (
+            "Last verified",
+            view.verification
+                .as_ref()
+                .map_or_else(|| "-".to_owned(), VerificationView::text),
+        ),
         ("Last skipped", text(&view.skipped)),
         (
             "Runs",

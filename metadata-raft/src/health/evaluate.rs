@@ -13,7 +13,7 @@ use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::metadata as pb;
 
 use super::rules::{self, Rule};
-use super::status::{disk_name, is_attachment_stuck, is_missed, node_name, volume_name};
+use super::status::{disk_name, is_attachment_stuck, is_behind, is_missed, node_name, volume_name};
 use super::volume::{Status, lacks_slots, redundancy};
 use crate::leader::io_stats::IoStats;
 use crate::leader::liveness::View;
@@ -118,9 +118,13 @@ pub fn judge(facts: &Facts<'_>) -> Vec<Condition> {
         found.add(&rules::UNPLACED, true, volume);
     }
     for schedule in state.schedules().iter() {
-        found.add(&rules::SCHEDULE, schedule.is_failing(), || {
-            schedule.name.clone()
-        });
+        let name = || schedule.name.clone();
+        found.add(&rules::SCHEDULE, is_behind(schedule), name);
+        found.add(
+            &rules::BACKUP_CORRUPT,
+            state.has_corrupt_backups(schedule.id),
+            name,
+        );
     }
     for mirror in state.mirrors().iter() {
         let name = || mirror.name.clone();

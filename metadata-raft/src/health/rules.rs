@@ -204,9 +204,9 @@ pub const MIRROR_SPLIT: Rule = Rule {
 pub const MIRROR_LAG: Rule = Rule {
     name: "AshlarMirrorLag",
     severity: "warning",
-    wait: Duration::ZERO,
+    wait: Duration::from_secs(300),
     impact: Degraded,
-    summary: "The standby of a mirror is far behind its primary",
+    summary: "The standby of a mirror has no recent point",
     action: "See the cause with `ashlar mirror status NAME` in both clusters.",
 };
 
@@ -216,7 +216,16 @@ pub const SCHEDULE: Rule = Rule {
     wait: Duration::ZERO,
     impact: Degraded,
     summary: "Scheduled snapshots or backups were not made",
-    action: "See the cause with `ashlar schedule show NAME`. The next run clears this condition.",
+    action: "See the cause with `ashlar schedule show NAME`. The next successful run clears this condition.",
+};
+
+pub const BACKUP_CORRUPT: Rule = Rule {
+    name: "AshlarBackupCorrupt",
+    severity: "warning",
+    wait: Duration::ZERO,
+    impact: Degraded,
+    summary: "A schedule keeps backups that cannot be restored in full",
+    action: "See which with `ashlar schedule show NAME`, and check the object store.",
 };
 
 pub const NO_ZONES: Rule = Rule {
@@ -300,6 +309,7 @@ pub const ALL: &[&Rule] = &[
     &DEGRADED,
     &STUCK,
     &SCHEDULE,
+    &BACKUP_CORRUPT,
     &MIRROR_LAG,
     &NO_ZONES,
     &UNPLACED,

@@ -2,8 +2,9 @@
 
 use ashlar_proto::ids::{DiskId, NodeId};
 
+use crate::cron::Times;
 use crate::leader::liveness::View;
-use crate::model::{Node, State, Volume, attacher_id};
+use crate::model::{Node, Schedule, State, Volume, attacher_id};
 use crate::planner::DiskView as _;
 
 /// Whether no storage daemon has registered this node: it attaches volumes and sends no heartbeats.
@@ -66,4 +67,15 @@ pub(crate) fn is_attachment_stuck(view: &View<'_>, volume: &Volume) -> bool {
         let is_node_silent = node.is_some_and(|node| is_missed(state, view, node));
         is_evicted || is_node_silent || !view.holder_lives(primary)
     })
+}
+
+/// Whether a due run is missing. Only a success ends that, and not the start of the next run.
+pub(crate) fn is_behind(schedule: &Schedule) -> bool {
+    let has_missed_one = || {
+        let since = schedule.succeeded_unix_ms.max(schedule.created_unix_ms);
+        let first = Times::parse(&schedule.cron).ok()?.next(since)?;
+        Some(first < schedule.last.as_ref()?.due_unix_ms)
+    };
+    let is_busy = !schedule.paused && (schedule.is_running() || schedule.is_waiting());
+    schedule.is_failing() || (is_busy && has_missed_one() == Some(true))
 }

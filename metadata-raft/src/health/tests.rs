@@ -263,7 +263,7 @@ fn a_silent_primary_degrades_the_cluster_although_its_node_lives() {
 }
 
 #[test]
-fn a_failed_schedule_degrades_the_cluster_until_its_next_run() {
+fn a_failed_schedule_degrades_the_cluster_until_a_run_succeeds() {
     let (mut world, id) = (World::new(), ScheduleId([5; 16]));
     world.apply(Operation::CreateSchedule(Schedule {
         id,
@@ -296,7 +296,15 @@ fn a_failed_schedule_degrades_the_cluster_until_its_next_run() {
     };
     let failed = run(1000, Outcome::Failed("no space".to_owned()));
     assert_led_by(&failed, Degraded, &rules::SCHEDULE, &["nightly"]);
-    assert_eq!(run(2000, Outcome::Done).alerts, []);
+    let two_days = 2 * 24 * 3_600_000;
+    assert_led_by(
+        &run(two_days, Outcome::Running),
+        Degraded,
+        &rules::SCHEDULE,
+        &["nightly"],
+    );
+    assert_eq!(run(two_days, Outcome::Done).alerts, []);
+    assert_eq!(run(two_days + 3 * 3_600_000, Outcome::Running).alerts, []);
 }
 
 #[test]
@@ -622,7 +630,7 @@ fn a_hung_disk_takes_no_replicas_and_is_lost_unless_it_recovers() {
 fn a_condition_counts_all_objects_fires_after_its_wait_and_restarts_after_a_gap() {
     let mut world = World::new();
     let unplaced = pb::Unplaced {
-        volume_name: "v".to_owned(),
+        volume_id: VOLUME.to_vec(),
         ..Default::default()
     };
     world.repairs.unplaced = vec![unplaced; 20];
@@ -630,6 +638,10 @@ fn a_condition_counts_all_objects_fires_after_its_wait_and_restarts_after_a_gap(
     let first = world.after(1).alerts.remove(0);
     assert_eq!((first.count, first.subjects.len()), (30, SUBJECTS_MAX));
     assert!(!first.firing);
+    assert_eq!(
+        first.subjects[0],
+        status::volume_name(&world.state, world.volume())
+    );
     assert!(world.after(rules::UNPLACED.wait.as_secs()).alerts[0].firing);
     let repairs = std::mem::take(&mut world.repairs);
     assert_eq!(world.after(1).alerts, []);

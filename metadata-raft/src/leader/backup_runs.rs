@@ -53,6 +53,7 @@ struct Entry {
     end: Option<End>,
     /// Set for a request: its result, once it has ended.
     backups: Option<Vec<pb::BackupInfo>>,
+    verification: Option<pb::BackupVerification>,
 }
 
 #[derive(PartialEq)]
@@ -112,6 +113,7 @@ impl BackupRuns {
             volume_ids: Vec::new(),
             end: None,
             backups: None,
+            verification: None,
         });
     }
 
@@ -149,6 +151,7 @@ impl BackupRuns {
             outcome: outcome.into(),
             message,
             backups: backups.unwrap_or_default(),
+            verification: None,
         }))
     }
 
@@ -178,6 +181,7 @@ impl BackupRuns {
             volume_ids: Vec::new(),
             end: None,
             backups: Some(Vec::new()),
+            verification: None,
         });
         Ok(())
     }
@@ -223,6 +227,7 @@ impl BackupRuns {
             if let Some(held) = held {
                 run.job = None;
                 run.end = held.result.as_ref().map(reported_end);
+                run.verification = held.result.as_ref().and_then(|r| r.verification.clone());
                 if let (Some(backups), Some(result)) = (&mut run.backups, &held.result) {
                     backups.clone_from(&result.backups);
                 }
@@ -254,6 +259,15 @@ impl BackupRuns {
             Owner::Worker(name) => Some(name),
             Owner::Queued | Owner::Unknown => None,
         }
+    }
+
+    /// The verification that a run's worker has reported (J11).
+    pub fn verification(&self, id: &BackupRunId) -> Option<pb::BackupVerification> {
+        self.runs
+            .iter()
+            .find(|run| run.id == *id)?
+            .verification
+            .clone()
     }
 
     /// How a run has ended, by a report or a timeout.
@@ -346,6 +360,7 @@ mod tests {
     /// A poll that holds run 0.
     fn holding(worker: &str, is_done: bool) -> pb::PollBackupRunsRequest {
         let done = pb::BackupRunResult {
+            verification: None,
             backups: Vec::new(),
             outcome: pb::BackupRunOutcome::Done.into(),
             message: String::new(),

@@ -32,6 +32,7 @@ mod tickets;
 mod topology;
 mod trash;
 pub mod validate;
+mod verification;
 pub mod view;
 mod volume;
 
@@ -82,6 +83,7 @@ pub use self::snapshot::{Snapshot, SnapshotGroup, SnapshotState, Snapshots};
 pub use self::tickets::{FormerTicketKey, Seed, TicketKey, TicketPolicy, Tickets};
 use self::topology::Topology;
 pub use self::trash::TrashEntry;
+pub use self::verification::Verification;
 pub use self::volume::{
     AttachMode, Attachment, Format, FormatState, Group, Parent, Replica, Source, Volume,
     share_bytes,
@@ -111,6 +113,7 @@ pub struct State {
     garbage: BTreeMap<(DiskId, VolumeId), Epoch>,
     answers: RecentAnswers,
     schedules: Schedules,
+    verifications: BTreeMap<ScheduleId, Verification>,
     /// Replicas that became the truth without being in sync, of volumes that have (or had) such.
     promotions: BTreeMap<VolumeId, Vec<Promotion>>,
     scrubs: Scrubs,

@@ -386,8 +386,9 @@ impl State {
 
     pub(super) fn delete_schedule(&mut self, name: &str) -> Response {
         let gone = self.schedules.0.remove(name);
-        gone.map(|_| Answer::Done)
-            .ok_or_else(|| no_such_schedule(name))
+        let gone = gone.ok_or_else(|| no_such_schedule(name))?;
+        self.verifications.remove(&gone.id);
+        Ok(Answer::Done)
     }
 
     /// Of a schedule that is gone nothing is recorded.

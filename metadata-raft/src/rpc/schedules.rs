@@ -287,6 +287,14 @@ pub(super) fn message(state: &State, schedule: &Schedule) -> pb::Schedule {
         runs: schedule.runs,
         failures: schedule.failures,
         skips: schedule.skips,
+        verification: state
+            .verification(schedule.id)
+            .map(|found| pb::BackupVerification {
+                unix_ms: found.unix_ms,
+                bytes: found.bytes,
+                until_ms: found.until_ms,
+                problem: found.problem.clone(),
+            }),
     }
 }
 

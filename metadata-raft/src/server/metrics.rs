@@ -143,7 +143,16 @@ fn collect_cluster(scrape: &Scrape, state: &State, view: &View<'_>) {
 
     for schedule in state.schedules().iter() {
         let labels = [schedule.name.as_str()];
-        scrape.set(&metrics::SCHEDULE_FAILING, &labels, schedule.is_failing());
+        scrape.set(
+            &metrics::SCHEDULE_FAILING,
+            &labels,
+            crate::health::status::is_behind(schedule),
+        );
+        if let Some(found) = state.verification(schedule.id) {
+            let age_seconds = unix_ms().saturating_sub(found.unix_ms) / 1000;
+            scrape.set(&metrics::BACKUP_VERIFICATION_AGE, &labels, age_seconds);
+            scrape.set(&metrics::BACKUP_CORRUPT, &labels, !found.problem.is_empty());
+        }
     }
 
     let now = unix_ms();

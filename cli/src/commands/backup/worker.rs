@@ -2,10 +2,12 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use ashlar_backup::Location;
 use ashlar_backup::worker::{Config, Worker, unique_name};
 use ashlar_platform::grpc::{ConnectOptions, FailoverClient};
+use ashlar_platform::input::duration;
 use ashlar_platform::observe::Observer;
 use ashlar_platform::telemetry::Telemetry;
 use clap::Args;
@@ -39,6 +41,10 @@ pub struct WorkerArgs {
     /// admin certificate
     #[arg(long)]
     fallback: bool,
+    /// Read back all data of scheduled backups once in this time, a share after each run. With 0,
+    /// check only that it exists
+    #[arg(long, value_name = "DURATION", env = "ASHLAR_BACKUP_VERIFY_PERIOD", default_value = "30d", value_parser = duration::seconds_at_least::<0>)]
+    verify_period: u64,
     /// Serve /healthz, /readyz and process metrics on this address
     #[arg(long, value_name = "IP:PORT")]
     metrics: Option<SocketAddr>,
@@ -74,7 +80,10 @@ pub async fn run(args: &WorkerArgs, context: &Context) -> Result<()> {
             () = stdin_closed(), if args.supervised.is_some() => {}
         }
     };
-    Worker::new(client, config).run(shutdown).await;
+    Worker::new(client, config)
+        .verify_period(Duration::from_secs(args.verify_period))
+        .run(shutdown)
+        .await;
     Ok(())
 }
 

@@ -57,7 +57,7 @@ pub enum MirrorCommand {
         #[arg(long)]
         delete_volumes: bool,
         /// Skip the confirmation prompt
-        #[arg(short, long, requires = "delete_volumes")]
+        #[arg(short, long)]
         yes: bool,
     },
     /// Run this cluster's mirror worker

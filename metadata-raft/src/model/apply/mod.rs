@@ -157,6 +157,8 @@ impl Operation {
             Self::ExpireTrash { .. } => 153,
             Self::ChangeMirror(..) => 160,
             Self::ReservePoint(..) => 161,
+            Self::RetakePoint(..) => 162,
+            Self::RecordVerification(..) => 163,
         }
     }
 
@@ -199,10 +201,13 @@ impl Operation {
                 | Self::ChangeMirror(
                     _,
                     MirrorChange::Observe(_)
+                        | MirrorChange::Follow(..)
                         | MirrorChange::Begin { .. }
                         | MirrorChange::Checkpoint { .. }
                 )
                 | Self::ReservePoint(..)
+                | Self::RetakePoint(..)
+                | Self::RecordVerification(..)
                 | Self::LeaveSharing(_)
                 | Self::HandOver { .. }
         )
@@ -372,6 +377,8 @@ fn execute(state: &mut State, operation: &Operation) -> Response {
             now_unix_ms,
         } => Ok(state.expire_trash(volumes, *now_unix_ms)),
         Operation::ChangeMirror(id, change) => state.change_mirror(*id, change),
+        Operation::RetakePoint(id, owner, reserve) => state.retake_point(*id, *owner, reserve),
+        Operation::RecordVerification(id, found) => state.record_verification(*id, found),
         Operation::ReservePoint(id, point, reserve) => state.reserve_point(*id, *point, reserve),
     }
 }

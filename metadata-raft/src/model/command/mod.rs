@@ -469,6 +469,11 @@ pub enum Operation {
         /// For an approval: the nodes that were approved when the leader checked.
         approved: BTreeSet<String>,
     },
+    /// Reserves snapshots to replace those of a mirror's newest point, after this client's
+    /// rollback (M8).
+    RetakePoint(MirrorId, ClientId, ReserveSnapshots),
+    /// Records a scheduled run's check of its backups (J11).
+    RecordVerification(ScheduleId, super::Verification),
 }
 
 impl Operation {
@@ -477,6 +482,7 @@ impl Operation {
         match self {
             Self::ReserveSnapshots(reserve)
             | Self::ReserveForClone(reserve)
+            | Self::RetakePoint(_, _, reserve)
             | Self::ReservePoint(_, _, reserve) => Some(reserve),
             _ => None,
         }
@@ -571,6 +577,9 @@ impl Operation {
             | Self::RestoreVolume { .. }
             | Self::PurgeVolume(_)
             | Self::ExpireTrash { .. } => trash::LEVEL,
+            Self::ChangeMirror(_, MirrorChange::Succeed(_) | MirrorChange::Follow(..))
+            | Self::RetakePoint(..) => mirror::SUCCESSION_LEVEL,
+            Self::RecordVerification(..) => super::Verification::LEVEL,
             Self::ChangeMirror(..) | Self::ReservePoint(..) => mirror::LEVEL,
             Self::ReplaceNode { .. } => REPLACE_NODE_LEVEL,
             Self::CloseToReturn { .. } => super::HANDOVER_LEVEL,

@@ -101,6 +101,8 @@ pub(super) enum Record {
     Returning(VolumeId, Attachment),
     Departure(String, super::Departure),
     Orphaned(DiskId),
+    Followed(VolumeId, super::mirror::Attributes),
+    Verification(super::ScheduleId, super::Verification),
 }
 
 fn config() -> bincode::config::Configuration<
@@ -139,6 +141,7 @@ impl State {
             garbage: self.garbage.clone(),
             answers: self.answers.clone(),
             schedules: self.schedules.clone(),
+            verifications: self.verifications.clone(),
             promotions: self.promotions.clone(),
             scrubs: self.scrubs.clone(),
             tickets: self.tickets.clone(),
@@ -274,6 +277,12 @@ impl State {
             put(Record::Returning(*volume, grant.clone()))?;
         }
         self.departures.records().try_for_each(&mut put)?;
+        for (volume, attributes) in &self.mirrors.followed {
+            put(Record::Followed(*volume, attributes.clone()))?;
+        }
+        for (schedule, found) in &self.verifications {
+            put(Record::Verification(*schedule, found.clone()))?;
+        }
         let bytes = bincode::serde::encode_to_vec(Record::End(count), config())?;
         out.write_all(&(bytes.len() as u32).to_le_bytes())?;
         out.write_all(&bytes)?;
@@ -379,6 +388,8 @@ impl State {
             Record::Departure(node, departure) => {
                 self.departures.nodes.insert(node, departure);
             }
+            Record::Followed(volume, peer) => drop(self.mirrors.followed.insert(volume, peer)),
+            Record::Verification(id, found) => drop(self.verifications.insert(id, found)),
             Record::Orphaned(disk) => drop(self.departures.orphaned.insert(disk)),
             Record::End(_) => {}
         }

@@ -68,6 +68,7 @@ impl State {
 pub(in crate::model) fn check_mirrors(state: &State) -> Result<(), String> {
     let mut rebuilt = Mirrors {
         retired: state.mirrors.retired,
+        followed: state.mirrors.followed.clone(),
         ..Mirrors::default()
     };
     let mut members = 0;

@@ -3,6 +3,7 @@
 //! `plan` derives the next step from the record. `roles` has the operator's commands, `steps` the
 //! worker's, and `guards` the restrictions on other commands.
 
+mod attributes;
 mod guards;
 mod plan;
 mod roles;
@@ -16,6 +17,7 @@ use ashlar_proto::ids::{ClientId, Epoch, MirrorId, PointId, SnapshotId, VolumeId
 use ashlar_proto::limits::Limits;
 use serde::{Deserialize, Serialize};
 
+pub use self::attributes::Attributes;
 pub(super) use self::guards::check_mirrors;
 pub use self::plan::MirrorStep;
 use super::command::{Answer, CreateVolume, Response};
@@ -25,6 +27,8 @@ use super::{State, validate};
 
 /// First feature level with mirrors.
 pub(super) const LEVEL: u32 = 4;
+/// First feature level with M14, M15 and the replacement of snapshots in M8.
+pub(crate) const SUCCESSION_LEVEL: u32 = 5;
 /// Most volumes of a mirror.
 pub const VOLUMES_MAX: usize = 64;
 const MIRRORS_MAX: usize = 4096;
@@ -62,6 +66,8 @@ pub enum PointKind {
     Final,
     /// The peer's demotion ended with it, so this cluster may be promoted.
     Handover,
+    /// It belongs to the mirror that this one replaced (M14).
+    Inherited,
 }
 
 /// A snapshot of all volumes at one instant.
@@ -237,6 +243,10 @@ pub enum MirrorChange {
         /// Received so far.
         bytes: u64,
     },
+    /// Creates the standby in place of another one of the same volumes (M14).
+    Succeed(NewMirror),
+    /// Records the labels and limits of one of the peer's volumes (M15).
+    Follow(VolumeId, Attributes),
 }
 
 /// All mirrors of a cluster.
@@ -245,6 +255,8 @@ pub struct Mirrors {
     by_id: BTreeMap<MirrorId, Arc<Mirror>>,
     by_name: BTreeMap<String, MirrorId>,
     by_volume: BTreeMap<VolumeId, MirrorId>,
+    /// M15.
+    pub(super) followed: BTreeMap<VolumeId, Attributes>,
     /// The highest epoch of a deleted volume. A standby may reuse that volume's id (M13).
     pub(super) retired: Epoch,
 }
@@ -341,6 +353,8 @@ impl State {
             MirrorChange::Adopt(new) => self.adopt_mirror(id, new),
             MirrorChange::AddVolume(create, limits) => self.add_standby_volume(id, create, *limits),
             MirrorChange::Configure(settings) => self.configure_mirror(id, *settings),
+            MirrorChange::Succeed(new) => self.succeed_mirror(id, new),
+            MirrorChange::Follow(volume, peer) => self.follow_attributes(id, *volume, peer),
             MirrorChange::Demote => self.demote_mirror(id),
             MirrorChange::Promote { force } => self.promote_mirror(id, *force),
             MirrorChange::Resync => self.resync_mirror(id),

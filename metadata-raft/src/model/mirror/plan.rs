@@ -7,7 +7,7 @@ use super::{Mirror, MirrorRole, Peer, PeerPoint, Point, PointKind};
 use crate::model::State;
 
 /// Lag beyond two intervals at which a mirror is reported as behind.
-const LAG_MARGIN_MS: u64 = 300_000;
+const LAG_MARGIN_MS: u64 = 30_000;
 
 /// What a worker is to do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -38,7 +38,7 @@ impl Mirror {
     fn is_known_to(&self, peer: &Peer) -> bool {
         self.points
             .last()
-            .is_none_or(|p| peer.point(p.id).is_some())
+            .is_none_or(|p| p.kind == PointKind::Inherited || peer.point(p.id).is_some())
     }
 
     /// M9.
@@ -148,7 +148,7 @@ impl Mirror {
             || (kind == PointKind::Final && !peer.is_some_and(|p| self.is_known_to(p)))
         {
             MirrorState::HandingOver
-        } else if self.synced_unix_ms == 0 {
+        } else if self.synced_unix_ms == 0 || kind == PointKind::Inherited {
             MirrorState::InitialSync
         } else {
             MirrorState::Mirroring
@@ -164,9 +164,19 @@ impl Mirror {
         }
     }
 
-    /// Whether the lag is well above what the interval explains.
+    /// Whether the standby lacks a usable point that is as recent as the interval explains (M16).
     pub fn is_lagging(&self, now_unix_ms: u64) -> bool {
-        self.lag_ms(now_unix_ms) > 2000 * self.settings.interval_seconds + LAG_MARGIN_MS
+        !self.has_usable_point()
+            || self.lag_ms(now_unix_ms) > 2000 * self.settings.interval_seconds + LAG_MARGIN_MS
+    }
+
+    fn has_usable_point(&self) -> bool {
+        let newest = self.points.last();
+        if self.role == MirrorRole::Standby {
+            return newest.is_some_and(|point| !point.damaged);
+        }
+        let held = self.peer.as_ref().and_then(|peer| peer.points.last());
+        held.is_some_and(|point| !point.damaged)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Commands that create and remove a mirror, and change its role (M7, M8, M10).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_proto::ids::MirrorId;
 use ashlar_proto::limits::Limits;
@@ -105,6 +105,38 @@ impl State {
         Ok(())
     }
 
+    /// M14.
+    pub(super) fn succeed_mirror(&mut self, id: MirrorId, new: &NewMirror) -> Result<(), Refusal> {
+        let Some(mut old) = self.predecessor(id, new).cloned() else {
+            return self.adopt_mirror(id, new);
+        };
+        self.check_none_pending(&old)?;
+        self.mirrors.remove(old.id);
+        let created = self.new_mirror(id, new, MirrorRole::Standby);
+        let mut mirror = created.inspect_err(|_| self.mirrors.insert(old.clone()))?;
+        self.end_attempt(&mut old)?;
+        if let Some(mut point) = old.points.pop() {
+            let by_volume: BTreeMap<_, _> = old.volumes.iter().zip(point.snapshots).collect();
+            point.snapshots = new.volumes.iter().map(|volume| by_volume[volume]).collect();
+            if point.created_unix_ms == old.synced_unix_ms {
+                point.kind = PointKind::Inherited;
+                mirror.synced_unix_ms = old.synced_unix_ms;
+            }
+            mirror.points.push(point);
+        }
+        (mirror.dirty, mirror.attempt) = (old.dirty, old.attempt);
+        self.mirrors.insert(mirror);
+        self.delete_points(&old.points)
+    }
+
+    /// The standby of the same volumes whose mirror the peer has dropped.
+    fn predecessor(&self, id: MirrorId, new: &NewMirror) -> Option<&Mirror> {
+        let old = self.mirrors.of_volume(*new.volumes.first()?)?;
+        let is_dropped = old.id != id && old.role == MirrorRole::Standby && old.peer.is_none();
+        let is_same = BTreeSet::from_iter(&old.volumes) == BTreeSet::from_iter(&new.volumes);
+        (is_dropped && is_same).then_some(old)
+    }
+
     pub(super) fn add_standby_volume(
         &mut self,
         id: MirrorId,
@@ -136,6 +168,7 @@ impl State {
         self.create_new(create, limits)?;
         let mut volume = Volume::clone(self.require_volume(create.volume)?);
         volume.epoch = self.mirrors.retired;
+        self.record_attributes(volume.id);
         self.install(volume).map(drop)
     }
 
@@ -172,6 +205,10 @@ impl State {
         self.check_none_pending(&mirror)?;
         if mirror.role == MirrorRole::Demoting {
             self.check_unused(&mirror)?;
+            mirror
+                .volumes
+                .iter()
+                .for_each(|id| self.record_attributes(*id));
         }
         self.end_attempt(&mut mirror)?;
         self.mirrors.insert(mirror);
@@ -269,6 +306,9 @@ impl State {
         self.end_attempt(&mut mirror)?;
         self.delete_points(&mirror.points)?;
         self.mirrors.remove(id);
+        self.mirrors
+            .followed
+            .retain(|volume, _| !mirror.volumes.contains(volume));
         for volume in mirror.volumes.iter().filter(|_| delete_volumes) {
             if let Some(volume) = self.volumes.get(volume).cloned() {
                 self.remove_or_hide(&volume)?;
@@ -315,7 +355,7 @@ impl Mirror {
                 "mirror {name} was handed over to the peer; promote and demote it there, or use \
                  force if the peer will not be promoted"
             ),
-            Some(PointKind::Periodic | PointKind::Handover) => format!(
+            Some(PointKind::Periodic | PointKind::Handover | PointKind::Inherited) => format!(
                 "the peer has not handed over mirror {name}; demote it there, or use force and \
                  lose the writes since the last point"
             ),

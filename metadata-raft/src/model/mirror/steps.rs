@@ -157,18 +157,11 @@ impl State {
         new: PointId,
         reserve: &ReserveSnapshots,
     ) -> Response {
-        let mut mirror = self.require_mirror(id)?;
+        let mirror = self.require_mirror(id)?;
         let now_unix_ms = reserve.created_unix_ms;
         if self.mirror_step(&mirror, now_unix_ms) != Some(MirrorStep::TakePoint) {
             return Err(superseded(&mirror));
         }
-        let volumes = reserve.snapshots.iter().map(|s| &s.volume);
-        if !volumes.eq(&mirror.volumes) || self.existing_snapshots(reserve).is_some() {
-            return Err(Refusal::internal(
-                "a point needs one new snapshot per volume",
-            ));
-        }
-        let answer = self.reserve_checked(reserve, false, Self::check_is_ready_for_snapshot)?;
         let (id, created_unix_ms, kind) = match (&mirror.transfer, mirror.role) {
             (Some(Transfer { point, .. }), _) if point.is_final => {
                 (point.id, point.created_unix_ms, PointKind::Handover)
@@ -179,13 +172,46 @@ impl State {
             (None, MirrorRole::Demoting) => (new, now_unix_ms, PointKind::Final),
             (None, _) => (new, now_unix_ms, PointKind::Periodic),
         };
-        mirror.reserved = Some(Point {
+        let point = Point {
             id,
             created_unix_ms,
             kind,
             damaged: false,
-            snapshots: reserve.snapshots.iter().map(|s| s.id).collect(),
-        });
+            snapshots: Vec::new(),
+        };
+        self.reserve_for(mirror, point, reserve)
+    }
+
+    /// Reserves new snapshots for the newest point, to which `owner` has rolled back (M8).
+    pub(in crate::model) fn retake_point(
+        &mut self,
+        id: MirrorId,
+        owner: ClientId,
+        reserve: &ReserveSnapshots,
+    ) -> Response {
+        let mirror = self.require_mirror(id)?;
+        let is_current = mirror.role == MirrorRole::Promoting && mirror.owner == Some(owner);
+        match mirror.points.last().cloned() {
+            Some(point) if is_current => self.reserve_for(mirror, point, reserve),
+            _ => Err(superseded(&mirror)),
+        }
+    }
+
+    fn reserve_for(
+        &mut self,
+        mut mirror: Mirror,
+        point: Point,
+        reserve: &ReserveSnapshots,
+    ) -> Response {
+        let volumes = reserve.snapshots.iter().map(|s| &s.volume);
+        if !volumes.eq(&mirror.volumes) || self.existing_snapshots(reserve).is_some() {
+            return Err(Refusal::internal(
+                "a point needs one new snapshot per volume",
+            ));
+        }
+        let answer = self.reserve_checked(reserve, false, Self::check_is_ready_for_snapshot)?;
+        let snapshots = reserve.snapshots.iter().map(|s| s.id).collect();
+        mirror.reserved = Some(Point { snapshots, ..point });
         self.mirrors.insert(mirror);
         Ok(answer)
     }
@@ -224,6 +250,10 @@ impl State {
                     .created_unix_ms
                     .saturating_sub(transfer.began_unix_ms),
             });
+        } else if let Some(retaken) = mirror.points.last_mut().filter(|p| p.id == point.id) {
+            let replaced = std::mem::replace(&mut retaken.snapshots, point.snapshots);
+            self.mirrors.insert(mirror);
+            return self.delete_snapshots(&replaced).map(drop);
         } else if mirror.points.len() >= POINTS_MAX {
             dropped.push(mirror.points.remove(1));
         }

@@ -57,6 +57,7 @@ pub(super) fn checked(mut state: State) -> Result<State, ImageError> {
     state.sharing.clear();
     state.absent.clear();
     state.returning.clear();
+    state.verifications.clear();
     state.departures = Default::default();
     state.topology.forget_generations();
     // Replicas may have been dropped and created again since the backup.
@@ -201,6 +202,8 @@ impl RestoreStep {
             let needed = |r: &Record| match r {
                 Record::TrashRetention(..) | Record::Trashed(..) => trash::LEVEL,
                 Record::Mirror(_) | Record::RetiredEpoch(_) => mirror::LEVEL,
+                Record::Followed(..) => mirror::SUCCESSION_LEVEL,
+                Record::Verification(..) => crate::model::Verification::LEVEL,
                 Record::Returning(..) | Record::Departure(..) | Record::Orphaned(..) => {
                     crate::model::HANDOVER_LEVEL
                 }

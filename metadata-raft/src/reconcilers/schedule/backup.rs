@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use ashlar_proto::rpc::metadata as pb;
 
-use super::record::{current, record};
+use super::record::{current, record, record_verification, verified_until_ms};
 use super::selection::{Selection, select};
 use crate::context::Context;
 use crate::leader::backup_runs::{BackupRuns, End};
@@ -41,15 +41,20 @@ pub(super) async fn dispatch(cx: &Context, schedule: &Schedule, run: &Run) -> Op
     let schedule = current(cx, schedule.id)?;
     let selection = select(cx, &schedule).await;
     match selection.and_then(|selection| job(&schedule, selection)) {
-        Ok(job) => cx.leader.backup_runs().start(id, job),
+        Ok(mut job) => {
+            job.verified_until_ms = verified_until_ms(cx, &schedule);
+            cx.leader.backup_runs().start(id, job);
+        }
         Err(message) => return Some(End::Failed(message)),
     }
-    Some(tracked.end().await)
+    Some(tracked.end(&schedule).await)
 }
 
 /// Waits for the end of a run that a previous leader started (J4).
 pub(super) async fn adopt(cx: &Context, schedule: &Schedule) -> End {
-    Tracked::new(cx, schedule, BackupRuns::adopt).end().await
+    Tracked::new(cx, schedule, BackupRuns::adopt)
+        .end(schedule)
+        .await
 }
 
 fn run_id(schedule: &Schedule) -> pb::BackupRunId {
@@ -75,6 +80,7 @@ fn job(schedule: &Schedule, selection: Selection) -> Result<pb::BackupJob, Strin
         create_repository: schedule.succeeded_unix_ms == 0,
         skipped_volumes: failure,
         request: None,
+        verified_until_ms: 0,
     })
 }
 
@@ -95,8 +101,13 @@ impl<'a> Tracked<'a> {
         Self { cx, id }
     }
 
-    async fn end(&self) -> End {
-        self.wait(|runs| runs.end(&self.id, Instant::now())).await
+    async fn end(&self, schedule: &Schedule) -> End {
+        let end = self.wait(|runs| runs.end(&self.id, Instant::now())).await;
+        let found = self.cx.leader.backup_runs().verification(&self.id);
+        if let Some(found) = found {
+            record_verification(self.cx, schedule, &found).await;
+        }
+        end
     }
 
     async fn wait<T>(&self, check: impl Fn(&BackupRuns) -> Option<T>) -> T {

@@ -1,10 +1,14 @@
 //! Records of runs in the Raft log. Functions return `None` if a proposal fails: the reconciler's
 //! next round, or the next leader, then continues from the replicated state.
 
+use ashlar_proto::rpc::metadata as pb;
+
 use crate::clock::unix_ms;
 use crate::context::Context;
 use crate::leader::backup_runs::End;
-use crate::model::{Command, Operation, Outcome, RequestKey, Run, Schedule, ScheduleId};
+use crate::model::{
+    Command, Operation, Outcome, RequestKey, Run, Schedule, ScheduleId, Verification,
+};
 
 /// The feature level that introduced [`Outcome::Waiting`].
 const WAITING_LEVEL: u32 = 2;
@@ -27,6 +31,36 @@ pub(super) async fn record(cx: &Context, schedule: &Schedule, run: &Run) -> Opti
         },
     };
     cx.consensus.propose(command).await.ok().map(drop)
+}
+
+/// If this fails, the next run verifies the same share and reports the same backups.
+pub(super) async fn record_verification(
+    cx: &Context,
+    schedule: &Schedule,
+    found: &pb::BackupVerification,
+) {
+    if cx.consensus.state().level().0 < Verification::LEVEL {
+        return;
+    }
+    let verification = Verification {
+        until_ms: found.until_ms,
+        unix_ms: unix_ms(),
+        bytes: found.bytes,
+        problem: clipped(&found.problem),
+    };
+    let command = Command {
+        request: RequestKey::generate(),
+        operation: Operation::RecordVerification(schedule.id, verification),
+    };
+    let _ = cx.consensus.propose(command).await;
+}
+
+/// Where the share of the current run begins.
+pub(super) fn verified_until_ms(cx: &Context, schedule: &Schedule) -> u64 {
+    let state = cx.consensus.state();
+    state
+        .verification(schedule.id)
+        .map_or(schedule.succeeded_unix_ms, |last| last.until_ms)
 }
 
 pub(super) async fn begin(cx: &Context, schedule: &Schedule, due_unix_ms: u64) -> Option<Run> {

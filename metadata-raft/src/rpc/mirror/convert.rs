@@ -6,7 +6,7 @@ use tonic::Status;
 
 use crate::model::mirror::{
     Mirror, MirrorRole, MirrorSettings, MirrorStep, Peer, PeerPoint, Point, PointKind, Position,
-    Transfer, TransferStats,
+    SUCCESSION_LEVEL, Transfer, TransferStats,
 };
 use crate::model::{Format, State, view};
 use crate::rpc::convert;
@@ -33,6 +33,7 @@ pub fn message(state: &State, mirror: &Mirror, now_unix_ms: u64) -> pb::Mirror {
         MirrorRole::Standby => mirror.last_transfer,
         _ => mirror.peer.as_ref().and_then(|peer| peer.last_transfer),
     };
+    let saves_space = state.level().0 >= SUCCESSION_LEVEL && !mirror.points.is_empty();
     pb::Mirror {
         mirror_id: mirror.id.to_vec(),
         name: mirror.name.clone(),
@@ -45,7 +46,10 @@ pub fn message(state: &State, mirror: &Mirror, now_unix_ms: u64) -> pb::Mirror {
             .map(|p| point_message(state, p))
             .collect(),
         peer: mirror.peer.as_ref().map(peer_message),
-        transfer: mirror.transfer.as_ref().map(transfer_message),
+        transfer: mirror
+            .transfer
+            .as_ref()
+            .map(|t| transfer_message(t, saves_space)),
         last_transfer: last_transfer.map(stats_message),
         state: mirror.state().into(),
         synced_unix_ms: mirror.synced_unix_ms,
@@ -88,6 +92,7 @@ fn point_message(state: &State, point: &Point) -> pb::MirrorPoint {
         is_final: point.kind == PointKind::Final,
         damaged: point.damaged,
         snapshots: snapshots.collect(),
+        inherited: point.kind == PointKind::Inherited,
     }
 }
 
@@ -98,6 +103,7 @@ fn peer_message(peer: &Peer) -> pb::MirrorSummary {
         is_final: point.is_final,
         damaged: point.damaged,
         snapshots: Vec::new(),
+        inherited: false,
     });
     pb::MirrorSummary {
         role: view::mirror_role(peer.role).into(),
@@ -107,7 +113,7 @@ fn peer_message(peer: &Peer) -> pb::MirrorSummary {
     }
 }
 
-fn transfer_message(transfer: &Transfer) -> pb::MirrorTransfer {
+fn transfer_message(transfer: &Transfer, saves_space: bool) -> pb::MirrorTransfer {
     pb::MirrorTransfer {
         point_id: transfer.point.id.to_vec(),
         base_id: transfer.base.map(PointId::to_vec).unwrap_or_default(),
@@ -116,6 +122,8 @@ fn transfer_message(transfer: &Transfer) -> pb::MirrorTransfer {
             offset: p.offset,
         }),
         bytes: transfer.bytes,
+        overwrites: saves_space && transfer.base.is_none(),
+        zeros_last: saves_space && transfer.base.is_some(),
     }
 }
 

@@ -5,21 +5,27 @@ use std::collections::VecDeque;
 
 use ashlar_platform::sim::Rng;
 use ashlar_proto::ids::{ClientId, PointId, SnapshotGroupId, SnapshotId};
+use ashlar_proto::rpc::metadata::MirrorTransfer;
 use metadata_raft::model::mirror::{Mirror, MirrorChange, MirrorRole, MirrorStep, Position};
 use metadata_raft::model::{Labels, NewSnapshot, Operation, ReserveSnapshots, SnapshotGroup};
+use metadata_raft::rpc::mirror::convert;
 
 use super::Mistake;
-use super::site::{BLOCKS, Blocks, MIRROR, Site, VOLUMES};
+use super::site::{BLOCKS, Blocks, Site, VOLUMES};
 
 enum Action {
     Adopt(usize),
     Reserve,
+    /// The leader's snapshots after a rollback, which may fail (M8).
+    Retake,
     Commit(Vec<SnapshotId>),
     Begin(u64, Option<PointId>),
     Open(usize),
     /// Makes an open volume equal to a snapshot, or zeroes it.
     Restore(usize, Option<SnapshotId>),
     Pull(Position),
+    /// The trims of a volume, after the data of all.
+    PullZeros(usize),
     /// The sender's second look at the point (M11).
     Verify,
     Write(usize, usize, u64),
@@ -44,6 +50,7 @@ pub(super) struct Job {
     actions: VecDeque<Action>,
     /// The target and the base.
     points: Option<(PointId, Option<PointId>)>,
+    transfer: MirrorTransfer,
     unflushed: Vec<(usize, usize, u64)>,
     /// Whether it continued from a checkpoint of another job.
     pub has_resumed: bool,
@@ -67,6 +74,7 @@ impl Job {
             client: ClientId(random_id(rng)),
             actions: actions.into(),
             points: None,
+            transfer: MirrorTransfer::default(),
             unflushed: Vec::new(),
             has_resumed: false,
         }
@@ -121,7 +129,12 @@ impl Job {
                 Site::new_volume(index),
                 Default::default(),
             )),
-            Action::Reserve => return reserve(scene).map(|ids| vec![Action::Commit(ids)]),
+            Action::Reserve => return reserve(scene, None).map(|ids| vec![Action::Commit(ids)]),
+            Action::Retake => {
+                return Some(Vec::from_iter(
+                    reserve(scene, Some(owner)).map(Action::Commit),
+                ));
+            }
             Action::Commit(snapshots) => site.commit(&snapshots),
             Action::Begin(attempt, point) => return self.begin(attempt, point, scene),
             Action::Open(index) => site.open(index, owner, Operation::OpenToRevert),
@@ -132,6 +145,14 @@ impl Job {
                 return Some(blocks.map(|b| Action::Write(index, b, wanted[b])).collect());
             }
             Action::Pull(position) => return self.pull(position, scene),
+            Action::PullZeros(index) => {
+                let (base, target) = self.read(scene.peer, index)?;
+                let trims = changed(base, target, 0).filter(|block| target[*block] == 0);
+                return Some(opened(
+                    index,
+                    trims.map(|block| Action::Write(index, block, 0)).collect(),
+                ));
+            }
             Action::Verify => self.read(scene.peer, 0).is_some(),
             Action::Write(volume, block, value) => {
                 self.unflushed.push((volume, block, value));
@@ -170,7 +191,9 @@ impl Job {
         let position = transfer.and_then(|t| t.position);
         self.has_resumed = position > Some(Position::default());
         let mut actions = Vec::new();
-        if position.is_none() {
+        let message = convert::message(&scene.site.state, &mirror, 0);
+        self.transfer = message.transfer.unwrap_or_default();
+        if position.is_none() && !self.transfer.overwrites {
             let base = match transfer {
                 Some(transfer) => transfer.base.and_then(|id| mirror.point(id)),
                 None => mirror.points.last(),
@@ -188,6 +211,7 @@ impl Job {
                     Action::Close(index),
                 ]);
             }
+            actions.extend((transfer.is_none() && scene.rng.coin()).then_some(Action::Retake));
             actions.push(Action::Checkpoint(Position::default()));
         }
         actions.extend(transfer.map(|_| Action::Pull(position.unwrap_or_default())));
@@ -205,9 +229,17 @@ impl Job {
     fn pull(&self, position: Position, scene: &mut Scene<'_>) -> Option<Vec<Action>> {
         let index = position.volume as usize;
         let (base, target) = self.read(scene.peer, index)?;
+        // Such a transfer covers every block, so none counts as equal.
+        let base = if self.transfer.overwrites {
+            target.map(|value| !value)
+        } else {
+            base
+        };
         let mut actions = Vec::new();
         for block in changed(base, target, position.offset as usize) {
-            actions.push(Action::Write(index, block, target[block]));
+            if target[block] != 0 || !self.transfer.zeros_last {
+                actions.push(Action::Write(index, block, target[block]));
+            }
             if scene.rng.coin() {
                 let flushes = scene.mistake != Some(Mistake::CheckpointWithoutFlush);
                 actions.extend(flushes.then_some(Action::Flush));
@@ -217,9 +249,9 @@ impl Job {
                 }));
             }
         }
-        if !actions.is_empty() {
-            actions.insert(0, Action::Open(index));
-            actions.extend([Action::Verify, Action::Flush, Action::Close(index)]);
+        let mut actions = opened(index, actions);
+        if self.transfer.zeros_last && index + 1 == VOLUMES.len() {
+            actions.extend((0..VOLUMES.len()).map(Action::PullZeros));
         }
         let next = Position {
             volume: position.volume + 1,
@@ -231,6 +263,15 @@ impl Job {
     }
 }
 
+/// Opens and closes a volume around its writes, if there are any.
+fn opened(index: usize, mut writes: Vec<Action>) -> Vec<Action> {
+    if !writes.is_empty() {
+        writes.insert(0, Action::Open(index));
+        writes.extend([Action::Verify, Action::Flush, Action::Close(index)]);
+    }
+    writes
+}
+
 fn changed(from: Blocks, to: Blocks, first: usize) -> impl Iterator<Item = usize> {
     (first..BLOCKS).filter(move |block| from[*block] != to[*block])
 }
@@ -240,7 +281,7 @@ fn send(scene: &mut Scene<'_>, change: MirrorChange) -> bool {
     scene.site.change(change)
 }
 
-fn reserve(scene: &mut Scene<'_>) -> Option<Vec<SnapshotId>> {
+fn reserve(scene: &mut Scene<'_>, rolled_back: Option<ClientId>) -> Option<Vec<SnapshotId>> {
     let snapshots = VOLUMES.map(|volume| {
         let id = SnapshotId(random_id(scene.rng));
         NewSnapshot {
@@ -261,9 +302,9 @@ fn reserve(scene: &mut Scene<'_>) -> Option<Vec<SnapshotId>> {
         created_unix_ms: scene.now_unix_ms,
     };
     let point = PointId(random_id(scene.rng));
-    scene
-        .site
-        .apply(Operation::ReservePoint(MIRROR, point, reserve))
-        .ok()
-        .map(|_| ids)
+    let operation = match rolled_back {
+        Some(owner) => Operation::RetakePoint(scene.site.id(), owner, reserve),
+        None => Operation::ReservePoint(scene.site.id(), point, reserve),
+    };
+    scene.site.apply(operation).ok().map(|_| ids)
 }

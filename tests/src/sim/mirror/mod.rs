@@ -52,6 +52,8 @@ pub struct Counts {
     pub resyncs: u64,
     /// Forced replica promotions.
     pub damages: u64,
+    /// Mirrors that were disabled and enabled again.
+    pub successions: u64,
 }
 
 struct World {
@@ -81,21 +83,16 @@ pub fn run(seed: u64, mistake: Option<Mistake>) -> Counts {
         now_unix_ms: 1_000_000,
     };
     world.oracle.is_reordered = seed.is_multiple_of(2);
-    let new = NewMirror {
-        name: "mirror".to_owned(),
-        volumes: VOLUMES.into(),
-        settings: MirrorSettings {
-            interval_seconds: 1,
-            bytes_per_second: 0,
-        },
-        now_unix_ms: world.now_unix_ms,
-    };
+    let new = world.new_mirror();
     for index in 0..VOLUMES.len() {
         world.sites[0].must(Operation::CreateVolume(Site::new_volume(index)));
     }
     assert!(world.sites[0].change(MirrorChange::Enable(new.clone())));
     assert!(world.sites[1].change(MirrorChange::Adopt(new)));
-    for _ in 0..EVENTS {
+    for event in 0..EVENTS {
+        if seed % 5 == 4 && event % 300 == 299 {
+            world.recreate();
+        }
         world.event(!seed.is_multiple_of(3), seed % 3 == 2);
         world.oracle.check(&world.sites);
     }
@@ -104,6 +101,44 @@ pub fn run(seed: u64, mistake: Option<Mistake>) -> Counts {
 }
 
 impl World {
+    fn new_mirror(&self) -> NewMirror {
+        NewMirror {
+            name: "mirror".to_owned(),
+            volumes: VOLUMES.into(),
+            settings: MirrorSettings {
+                interval_seconds: 1,
+                bytes_per_second: 0,
+            },
+            now_unix_ms: self.now_unix_ms,
+        }
+    }
+
+    /// The operator disables the mirror in the only primary, and enables it again (M14).
+    fn recreate(&mut self) {
+        let (primary, standby) = match self.sites.each_ref().map(Site::role) {
+            [Some(MirrorRole::Primary), Some(MirrorRole::Standby)] => (0, 1),
+            [Some(MirrorRole::Standby), Some(MirrorRole::Primary)] => (1, 0),
+            _ => return,
+        };
+        for side in 0..2 {
+            for mut job in self.jobs[side].drain(..) {
+                job.crash(&mut self.sites[side], &mut self.rng);
+            }
+            // They name the old mirror.
+            self.late[side].clear();
+        }
+        let new = self.new_mirror();
+        assert!(self.sites[primary].change(MirrorChange::Disable {
+            delete_volumes: false
+        }));
+        assert!(self.sites[standby].change(MirrorChange::Observe(None)));
+        self.sites.iter_mut().for_each(|site| site.generation += 1);
+        assert!(self.sites[primary].change(MirrorChange::Enable(new.clone())));
+        assert!(self.sites[standby].change(MirrorChange::Succeed(new)));
+        self.oracle.counts.successions += 1;
+        self.oracle.check(&self.sites);
+    }
+
     fn event(&mut self, may_force: bool, may_damage: bool) {
         self.now_unix_ms += self.rng.below(100);
         let side = self.rng.index(2);
@@ -184,7 +219,11 @@ impl World {
             MirrorChange::Observe(summary.map(|s| convert::peer(&s).expect("a valid report")));
         match is_delayed {
             true => self.late[side].push(observe),
-            false => assert!(self.sites[side].change(observe)),
+            false => {
+                assert!(self.sites[side].change(observe));
+                self.oracle
+                    .check_status(&self.sites, side, self.clock(side));
+            }
         }
     }
 
@@ -251,7 +290,8 @@ impl World {
     fn converge(&mut self) {
         self.settle();
         let is_primary = |site: &Site| site.role() == Some(MirrorRole::Primary);
-        let is_disturbed = self.oracle.is_forced || self.oracle.counts.damages > 0;
+        let is_disturbed = self.oracle.is_forced
+            || self.oracle.counts.damages + self.oracle.counts.successions > 0;
         for (side, force) in [(0, false), (1, false), (0, is_disturbed), (1, is_disturbed)] {
             if !self.sites.iter().any(is_primary) {
                 self.promote(side, force);
@@ -284,6 +324,11 @@ impl World {
         assert_eq!(
             self.sites.each_ref().map(state),
             [Some(MirrorState::Mirroring); 2]
+        );
+        assert!(
+            self.sites[primary]
+                .mirror()
+                .is_some_and(|m| !m.is_lagging(self.clock(primary)))
         );
         assert_eq!(self.sites[standby].heads, self.sites[primary].heads);
         for site in &self.sites {

@@ -1,10 +1,11 @@
 //! Checks the claims under "Why it is correct" in `docs/internals/mirroring.md`. It panics on a
 //! violation.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_proto::ids::PointId;
-use metadata_raft::model::mirror::{Mirror, MirrorRole, Point};
+use ashlar_proto::rpc::metadata::MirrorState;
+use metadata_raft::model::mirror::{Mirror, MirrorRole, Point, PointKind};
 
 use super::Counts;
 use super::site::{Content, Site};
@@ -13,6 +14,8 @@ use super::site::{Content, Site};
 pub(super) struct Oracle {
     /// Each point as its primary took it, and its predecessor there.
     points: BTreeMap<PointId, (Content, Option<PointId>)>,
+    /// The points that a transfer has delivered.
+    shared: BTreeSet<PointId>,
     /// Each cluster's record at the last check.
     before: [Option<Mirror>; 2],
     /// What the last client wrote, in either cluster.
@@ -36,11 +39,36 @@ impl Oracle {
         );
         for (side, site) in sites.iter().enumerate() {
             let Some(now) = site.mirror() else { continue };
-            if let Some(before) = self.before[side].take() {
+            if let Some(before) = self.before[side]
+                .take()
+                .filter(|before| before.id == now.id)
+            {
                 self.check_change(site, &before, &now);
             }
             self.before[side] = Some(now);
         }
+    }
+
+    /// M16, after a fresh report: a healthy mirror has a standby with a whole and recent point.
+    pub fn check_status(&self, sites: &[Site; 2], side: usize, now_unix_ms: u64) {
+        let is_healthy = |m: &Mirror| !m.is_lagging(now_unix_ms) && !m.is_split();
+        let Some(mirror) = sites[side].mirror().filter(is_healthy) else {
+            return;
+        };
+        let is_usable = |site: &Site| {
+            let point = site
+                .mirror()
+                .filter(|m| m.role == MirrorRole::Standby)?
+                .points
+                .pop()?;
+            let is_recent = now_unix_ms <= point.created_unix_ms + 32_000
+                || mirror.state() == MirrorState::HandedOver;
+            Some(is_recent && site.content(&point.snapshots) == self.points.get(&point.id)?.0)
+        };
+        assert!(
+            sites.iter().any(|site| is_usable(site) == Some(true)),
+            "healthy without a usable point: {mirror:?}"
+        );
     }
 
     fn check_change(&mut self, site: &Site, before: &Mirror, now: &Mirror) {
@@ -52,6 +80,8 @@ impl Oracle {
                 .entry(point.id)
                 .or_insert((content, former.map(|p| p.id)));
             assert_eq!(content, taken.0, "a point differs from the primary's");
+            self.shared
+                .extend(before.transfer.as_ref().map(|_| point.id));
             if let Some(former) =
                 former.filter(|_| before.transfer.is_some() && now.transfer.is_none())
             {
@@ -81,7 +111,7 @@ impl Oracle {
         self.counts.transfers += 1;
         let has_base = before.transfer.as_ref().is_some_and(|t| t.base.is_some());
         assert!(
-            has_base || self.is_reordered || self.counts.damages > 0,
+            has_base || self.is_reordered || self.counts.damages + self.counts.successions > 0,
             "a later transfer was not incremental"
         );
         if before.abandoned == Some(former.id) {
@@ -96,6 +126,11 @@ impl Oracle {
                 "a resync deleted the abandoned point"
             );
             self.counts.resyncs += 1;
+        } else if former.kind == PointKind::Inherited {
+            assert!(
+                self.shared.contains(&former.id),
+                "a successor overwrote a point that the peer never had"
+            );
         } else {
             let mut line = std::iter::successors(Some(new), |id| self.points[id].1);
             assert!(

@@ -14,7 +14,6 @@ use metadata_raft::model::{
 
 use crate::sim::metadata::{CLUSTER, disk_id, disk_record, node_id};
 
-pub(super) const MIRROR: MirrorId = MirrorId([0x33; 16]);
 pub(super) const VOLUMES: [VolumeId; 2] = [VolumeId([0x70; 16]), VolumeId([0x71; 16])];
 pub(super) const BLOCKS: usize = 4;
 const POOL: PoolId = PoolId([0x90; 16]);
@@ -29,6 +28,8 @@ pub(super) type Content = [Blocks; VOLUMES.len()];
 #[derive(Default)]
 pub(super) struct Site {
     pub state: State,
+    /// Counts the mirrors that were disabled and enabled again (M14).
+    pub generation: u8,
     pub heads: Content,
     pub snapshots: BTreeMap<SnapshotId, Blocks>,
     /// The last client that opened each volume. Disks learn of a new epoch only then.
@@ -88,17 +89,24 @@ impl Site {
         }
     }
 
+    pub fn id(&self) -> MirrorId {
+        let mut id = [0x33; 16];
+        id[0] = self.generation;
+        MirrorId(id)
+    }
+
     /// Returns whether the change was accepted.
     pub fn change(&mut self, change: MirrorChange) -> bool {
-        self.apply(Operation::ChangeMirror(MIRROR, change)).is_ok()
+        self.apply(Operation::ChangeMirror(self.id(), change))
+            .is_ok()
     }
 
     pub fn mirror(&self) -> Option<Mirror> {
-        self.state.require_mirror(MIRROR).ok()
+        self.state.require_mirror(self.id()).ok()
     }
 
     pub fn role(&self) -> Option<MirrorRole> {
-        self.state.mirrors().get(MIRROR).map(|m| m.role)
+        self.state.mirrors().get(self.id()).map(|m| m.role)
     }
 
     pub fn content(&self, snapshots: &[SnapshotId]) -> Content {

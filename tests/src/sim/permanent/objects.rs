@@ -277,6 +277,7 @@ fn create_standby(world: &mut World, name: String) -> Result<(), String> {
         client_id: worker.clone(),
         attempt: observed.attempt,
         point: Some(point),
+        volumes: Vec::new(),
     };
     advance(world, Step::Begin(attempt))?;
     fill(world, index, Mode::Standby)?;

@@ -1,0 +1,70 @@
+//! The labels and QoS limits that a standby volume takes from its peer (M15).
+
+use ashlar_proto::ids::{MirrorId, VolumeId};
+use ashlar_proto::limits::Limits;
+use serde::{Deserialize, Serialize};
+
+use super::{MirrorRole, Mirrors, SUCCESSION_LEVEL};
+use crate::model::refusal::Refusal;
+use crate::model::{Labels, State, Volume, validate};
+
+/// The labels and limits of a volume.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Attributes {
+    pub(crate) labels: Labels,
+    pub(crate) limits: Limits,
+}
+
+impl Mirrors {
+    /// The last record of the peer's volume.
+    pub(crate) fn followed(&self, volume: VolumeId) -> Option<&Attributes> {
+        self.followed.get(&volume)
+    }
+}
+
+impl State {
+    /// Records that the peer has, or will get, this volume's own attributes.
+    pub(super) fn record_attributes(&mut self, id: VolumeId) {
+        if self.level().0 >= SUCCESSION_LEVEL
+            && let Some(volume) = self.volume(id)
+        {
+            let (labels, limits) = (volume.labels.clone(), self.limits(id));
+            self.mirrors
+                .followed
+                .insert(id, Attributes { labels, limits });
+        }
+    }
+
+    pub(super) fn follow_attributes(
+        &mut self,
+        mirror: MirrorId,
+        id: VolumeId,
+        peer: &Attributes,
+    ) -> Result<(), Refusal> {
+        let mirror = self.require_mirror(mirror)?;
+        if mirror.role != MirrorRole::Standby || !mirror.volumes.contains(&id) {
+            return Err(Refusal::precondition(format!(
+                "volume {id} is not a standby of mirror {}",
+                mirror.name
+            )));
+        }
+        validate::labels("labels", &peer.labels)?;
+        validate::limits(&peer.limits)?;
+        let before = self.mirrors.followed(id).cloned().unwrap_or_default();
+        let mut volume = Volume::clone(self.require_volume(id)?);
+        for name in before.labels.keys().chain(peer.labels.keys()) {
+            match peer.labels.get(name) {
+                now if now == before.labels.get(name) => None,
+                Some(value) => volume.labels.insert(name.clone(), value.clone()),
+                None => volume.labels.remove(name),
+            };
+        }
+        validate::labels("labels", &volume.labels)?;
+        self.install(volume)?;
+        if peer.limits != before.limits {
+            self.put_limits(id, peer.limits);
+        }
+        self.mirrors.followed.insert(id, peer.clone());
+        Ok(())
+    }
+}
