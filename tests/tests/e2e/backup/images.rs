@@ -125,7 +125,7 @@ fn qemu_nbd(cluster: &Cluster, name: &str, options: &[&str]) -> (Helper, String)
 }
 
 #[test]
-fn qcow2_is_refused_as_a_file_and_copied_over_nbd() {
+fn qcow2_is_copied_over_nbd() {
     if !have(&["qemu-img", "qemu-nbd"]) {
         return;
     }
@@ -136,7 +136,6 @@ fn qcow2_is_refused_as_a_file_and_copied_over_nbd() {
         "qemu-img",
         &["convert", "-O", "qcow2", &path("in.img"), &path("in.qcow2")],
     );
-    assert!(exits(&c, 2, "import data in.qcow2").contains("qcow2"));
     let (_source, url) = qemu_nbd(&c, "source", &["--read-only", "in.qcow2"]);
     exits(&c, 0, &format!("import data {url}"));
 
@@ -192,4 +191,61 @@ fn a_failed_or_killed_import_leaves_no_usable_volume() {
     exits(&c, 4, "import data in.img");
     exits(&c, 0, "delete data --yes");
     exits(&c, 0, "import data in.img");
+}
+
+#[test]
+fn virtual_disks_are_converted_or_refused_by_name() {
+    if !have(&["qemu-img", "qemu-nbd", "bzip2"]) {
+        return;
+    }
+    let c = cluster();
+    let original = sparse_image(&c, "in.img");
+    let shell = |line: &str| {
+        run_ok(
+            "sh",
+            &["-c", &format!("cd {} && {line}", c.scratch("").display())],
+        )
+    };
+    for (name, format, refers) in [
+        ("qcow2", "qcow2 -c", false),
+        ("vdi", "vdi", false),
+        ("vhdx", "vhdx", false),
+        ("vhd", "vpc -o force_size=on", false),
+        ("stream", "vmdk -o subformat=streamOptimized", false),
+        ("descriptor", "vmdk -o subformat=monolithicFlat", true),
+        ("overlay", "qcow2 -B in.img -F raw", true),
+        ("external", "qcow2 -o data_file=external.raw", true),
+    ] {
+        shell(&format!(
+            "qemu-img convert -f raw -O {format} in.img {name}"
+        ));
+        let mut import = format!("import {name} {name}");
+        if refers {
+            assert!(exits(&c, 2, &import).contains("--follow-references"));
+            import.push_str(" --follow-references");
+        }
+        let without_qemu = volume(&c, &import)
+            .env("PATH", "/nonexistent")
+            .output()
+            .unwrap();
+        assert!(
+            String::from_utf8_lossy(&without_qemu.stderr).contains("format, not raw"),
+            "{without_qemu:?}"
+        );
+        exits(&c, 0, &import);
+        exits(&c, 0, &format!("export {name} {name}.out"));
+        assert!(
+            fs::read(c.scratch(&format!("{name}.out"))).unwrap() == original,
+            "{name}"
+        );
+    }
+    shell("tar -cf disk.ova stream && bzip2 -k qcow2 && head -c 60 qcow2 >cut");
+    for (file, format) in [
+        ("disk.ova", "OVA"),
+        ("qcow2.bz2", "bzip2"),
+        ("cut", "qcow2"),
+    ] {
+        assert!(exits(&c, 2, &format!("import refused {file}")).contains(format));
+    }
+    exits(&c, 3, "show refused");
 }

@@ -56,7 +56,7 @@ fn a_restore_replaces_every_block_and_a_failed_one_can_be_undone() {
     assert!(restored.status.success(), "{restored:?}");
     assert_eq!(stamps(), [1, 0, 0]);
 
-    std::fs::remove_dir_all(directory.join("data")).unwrap();
+    super::losses::corrupt(&c);
     assert!(!restore("data").status.success());
     Export::refused(&c, "data", &[]);
     c.ok(&["snapshot", "revert", "data", "later", "--yes"]);

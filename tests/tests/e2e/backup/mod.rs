@@ -3,6 +3,7 @@
 mod credentials;
 mod images;
 mod in_place;
+mod losses;
 mod postgres;
 mod repositories;
 mod schedules;

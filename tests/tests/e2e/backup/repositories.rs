@@ -71,7 +71,7 @@ fn text<'a>(value: &'a Value, field: &str) -> &'a str {
 }
 
 /// Bytes that do not shrink.
-fn noise(seed: u64, length: usize) -> Vec<u8> {
+pub(super) fn noise(seed: u64, length: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut next = || {
         state ^= state << 13;
@@ -90,7 +90,7 @@ fn connect(export: &Export, volume: &str) -> NbdClient {
 }
 
 /// The content of a volume.
-fn image(cluster: &Cluster, volume: &str) -> Vec<u8> {
+pub(super) fn image(cluster: &Cluster, volume: &str) -> Vec<u8> {
     let export = Export::start(cluster, volume);
     let mut client = connect(&export, volume);
     let size = client.size as usize;
@@ -194,7 +194,10 @@ fn backups_in_a_directory_survive_everything_that_they_should() {
         environment: Vec::new(),
     };
     assert_eq!(world.code(&["list"]), 3, "no repository");
-    let backups = round(&world, "one");
+    // The counts of objects below are those of format 1.
+    cluster.volume("empty", "4MiB", 3);
+    world.ok(&["create", "--volume", "empty", "--repository-format", "1"]);
+    let mut backups = round(&world, "one");
     restore_and_compare(&world, &backups, "copy");
     a_copy_that_nobody_has_attached_is_backed_up(&world, &backups[1].1);
     for path in files(&directory).iter().chain([&directory]) {
@@ -216,6 +219,16 @@ fn backups_in_a_directory_survive_everything_that_they_should() {
 
     killed_backups_are_not_listed(&world);
     a_damaged_object_is_found_and_healed(&world, &directory, &backups);
+
+    assert_eq!(world.ok(&["create", "--volume", "one"])["format"], 1);
+    world.ok(&["upgrade", "--yes"]);
+    let packed = world.ok(&["create", "--volume", "one"]);
+    assert_eq!(
+        (text(&packed, "kind"), packed["format"].as_u64()),
+        ("full", Some(2))
+    );
+    assert_no_plaintext(&directory.join("packs"), &backups[1].1[..64]);
+    backups.push((text(&packed, "id").to_owned(), backups[1].1.clone()));
 
     // Another cluster, with one of everything.
     let other = Cluster::up(ClusterSpec {
@@ -269,7 +282,7 @@ fn assert_no_plaintext(directory: &Path, plain: &[u8]) {
     }
 }
 
-fn files(directory: &Path) -> Vec<PathBuf> {
+pub(super) fn files(directory: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
@@ -511,9 +524,69 @@ fn a_backup_succeeds_exactly_when_an_unusual_s3_store_has_its_manifest() {
     let unconditional = faulty_s3(&server, |head| {
         head.contains("if-none-match").then_some(501)
     });
-    for world in [behind("conflict", once), behind("plain", unconditional)] {
-        world.ok(&create);
+    let object_lock = faulty_s3(&server, move |head| {
+        (puts(head, "") && !head.contains("x-amz-checksum-")).then_some(400)
+    });
+    let no_bulk_delete = faulty_s3(&server, |head| head.starts_with("post ").then_some(501));
+    let export = Export::start(&cluster, "one");
+    connect(&export, "one").write(0, &noise(1, MIB)).unwrap();
+    for world in [
+        behind("conflict", once),
+        behind("plain", unconditional),
+        behind("locked", object_lock),
+        behind("single", no_bulk_delete),
+    ] {
+        let backup = world.ok(&create);
         assert_eq!(world.listed(), 1);
         world.ok(&["verify"]);
+        world.ok(&["delete", text(&backup, "id"), "--yes"]);
+        for deleted in [2, 0] {
+            assert_eq!(
+                world.ok(&["gc", "--grace-hours", "0"])["deleted_objects"],
+                deleted
+            );
+        }
     }
+}
+
+#[test]
+fn a_slow_uplink_carries_each_pack_once() {
+    let cluster = Cluster::up(ClusterSpec {
+        members: 1,
+        daemons: 1,
+        ..ClusterSpec::default()
+    });
+    let Some(server) = S3Server::start(&cluster, "bucket") else {
+        return;
+    };
+    cluster.volume("one", "16MiB", 1);
+    let export = Export::start(&cluster, "one");
+    connect(&export, "one")
+        .write(0, &noise(1, 16 * MIB))
+        .unwrap();
+    static UPLOADS: AtomicU32 = AtomicU32::new(0);
+    let slow = faulty_s3(&server, |head| {
+        if head.starts_with("put ") && head.contains(".pack ") {
+            UPLOADS.fetch_add(1, Ordering::Relaxed);
+            // 16 MiB at 2 Mbit/s.
+            std::thread::sleep(Duration::from_secs(67));
+        }
+        None
+    });
+    let key = cluster.scratch("key");
+    std::fs::write(&key, [5; 32]).unwrap();
+    let environment = [
+        server.environment(),
+        vec![("AWS_ENDPOINT_URL".into(), slow)],
+    ]
+    .concat();
+    let world = World {
+        cluster: &cluster,
+        url: "s3://bucket/slow".into(),
+        key,
+        environment,
+    };
+    world.ok(&["create", "--volume", "one"]);
+    world.ok(&["verify"]);
+    assert_eq!(UPLOADS.load(Ordering::Relaxed), 1);
 }

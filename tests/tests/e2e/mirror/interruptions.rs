@@ -2,10 +2,10 @@
 
 use std::time::Instant;
 
-use ashlar_tests::e2e::{Export, NbdClient};
+use ashlar_tests::e2e::{Export, NbdClient, wait_until};
 
-use super::image::{Image, MIB};
-use super::site::{Site, pair, small};
+use super::image::{Image, MIB, attached};
+use super::site::{LIMIT, Site, pair, small};
 
 const SIZE_MIB: usize = 48;
 /// A whole transfer takes 96 seconds at this rate.
@@ -93,10 +93,9 @@ fn a_forced_promotion_during_a_transfer_rolls_back_to_the_last_point() {
     old.check(&b.cluster, "data");
 }
 
-#[test]
-fn a_full_standby_keeps_its_last_point_and_continues_when_there_is_space() {
-    let [a, b] = pair(&small());
-    let (old, new) = diverge(&a, &b, || {
+/// As [`diverge`], until the transfer has filled the standby's disk.
+fn fill_standby(a: &Site, b: &Site) -> (Image, Image) {
+    let (old, mut new) = diverge(a, b, || {
         b.ok("pool update default --overprovision 400");
         b.ok("volume create filler --size 256MiB");
         let export = Export::start(&b.cluster, "filler");
@@ -107,8 +106,42 @@ fn a_full_standby_keeps_its_last_point_and_continues_when_there_is_space() {
         nbd.trim(0, 16 << 20).unwrap();
         export.stop();
     });
+    // A rollback of this trim would need space.
+    attached(&a.cluster, "data", |nbd| nbd.trim(0, 8 << 20).unwrap());
+    new.0[..8 << 20].fill(0);
     a.ok("mirror enable data --interval 1s");
     a.wait_problem("no space left");
+    (old, new)
+}
+
+#[test]
+fn a_forced_promotion_frees_the_space_of_its_transfer_and_keeps_the_base() {
+    let [mut a, b] = pair(&small());
+    let (mut old, _) = fill_standby(&a, &b);
+    a.kill_worker();
+    b.ok("mirror promote data --force");
+    let offset = (SIZE_MIB - 4) * MIB;
+    old.0[offset..].fill(7);
+    attached(&b.cluster, "data", |nbd| {
+        wait_until("free space", LIMIT, || {
+            nbd.write_with(offset as u64, &old.0[offset..], true).ok()
+        })
+    });
+    old.check(&b.cluster, "data");
+    a.start_worker(&[]);
+    a.wait_state("split-brain");
+    a.ok("mirror demote data");
+    a.ok("mirror resync data --yes");
+    b.ok("mirror demote data");
+    a.ok("mirror promote data");
+    assert!(a.take_received_bytes() < 8 << 20);
+    old.check(&a.cluster, "data");
+}
+
+#[test]
+fn a_full_standby_keeps_its_last_point_and_continues_when_there_is_space() {
+    let [a, b] = pair(&small());
+    let (old, new) = fill_standby(&a, &b);
     check_point(&b, &old);
     b.ok("volume delete filler --yes");
     b.catch_up();

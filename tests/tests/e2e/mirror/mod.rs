@@ -2,6 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 mod addons;
+mod changes;
 mod image;
 mod interruptions;
 mod memory;
