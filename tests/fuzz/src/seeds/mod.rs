@@ -29,6 +29,7 @@ pub fn all() -> Vec<(&'static str, Vec<Vec<u8>>)> {
         ("csi_request", crate::seeds::csi::all()),
         ("csi_http2", csi_http2()),
         ("backup_repository", backup_repository()),
+        ("backup_pack", backup_pack()),
         ("mirror_batch", mirror_batch()),
         ("texts", texts()),
     ]
@@ -242,6 +243,38 @@ fn backup_repository() -> Vec<Vec<u8>> {
                 .encode(kind, "data/ab/name", &data[..600], compression)
                 .expect("an object");
             seeds.push(of(4 * n as u8, &object));
+        }
+    }
+    seeds
+}
+
+/// A pack of four blocks, of which the map needs the first or all.
+fn backup_pack() -> Vec<Vec<u8>> {
+    use ashlar_cli::backup::codec::{Codec, Compression, HEADER_BYTES, Kind};
+    let (codec, mut seeds) = (Codec::new(None), Vec::new());
+    for last in [Compression::None, Compression::Zstd] {
+        let (mut table, mut body) = (Vec::new(), Vec::<u8>::new());
+        for (number, compression) in
+            (0_u32..).zip([Compression::Zstd, Compression::Lz4, last, last])
+        {
+            let plain = [number as u8 + 1; 4096];
+            let object = codec
+                .encode(Kind::Segment, "", &plain, compression)
+                .expect("an object");
+            table.extend(number.to_le_bytes());
+            // The payload's length and compression.
+            table.extend([object[12], object[13], object[6]]);
+            table.extend(&codec.id(Kind::Segment, &plain).bytes()[..16]);
+            body.extend(&object[HEADER_BYTES..]);
+        }
+        let patch = format!(
+            "{:032}.4.{}.patch",
+            1,
+            HEADER_BYTES + table.len() + body.len()
+        );
+        for (needed, stray) in [(1, ""), (4, "suspect"), (5, &patch)] {
+            let map = [&[0x0a, 16][..], &[0; 16], &[0x12, 1, needed, 0x1a, 1, 1]].concat();
+            seeds.push(join([&map, &table, &body, stray.as_bytes()]));
         }
     }
     seeds

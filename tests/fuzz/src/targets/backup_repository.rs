@@ -167,7 +167,7 @@ async fn repository(objects: Vec<&[u8]>) {
 
 thread_local! {
     // Never dropped: the process ends without it.
-    static RUNTIME: &'static tokio::runtime::Runtime = Box::leak(Box::new(runtime()));
+    pub(super) static RUNTIME: &'static tokio::runtime::Runtime = Box::leak(Box::new(runtime()));
 }
 
 pub fn fuzz(input: &[u8]) {

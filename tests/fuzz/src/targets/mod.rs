@@ -3,6 +3,7 @@
 /// Checks one input, and panics on a finding.
 pub type Target = fn(&[u8]);
 
+mod backup_pack;
 mod backup_repository;
 mod csi_http2;
 mod csi_request;
@@ -40,6 +41,7 @@ macro_rules! targets {
 }
 
 targets!(
+    backup_pack,
     backup_repository,
     csi_http2,
     csi_request,
