@@ -41,16 +41,20 @@ fn write(cluster: &Cluster, writes: impl IntoIterator<Item = (usize, Vec<u8>)>) 
     assert!(export.stop().success());
 }
 
-fn largest_object(cluster: &Cluster) -> PathBuf {
+fn largest_pack(cluster: &Cluster) -> PathBuf {
     files(&cluster.scratch("repository"))
         .into_iter()
+        .filter(|file| {
+            file.extension()
+                .is_some_and(|e| e == "pack" || e == "patch")
+        })
         .max_by_key(|file| file.metadata().unwrap().len())
         .unwrap()
 }
 
 /// Corrupts the last block of the largest pack.
 pub(super) fn corrupt(cluster: &Cluster) {
-    let path = largest_object(cluster);
+    let path = largest_pack(cluster);
     let mut bytes = fs::read(&path).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     fs::write(path, bytes).unwrap();
@@ -76,7 +80,7 @@ fn a_lost_pack_is_uploaded_again_and_a_corrupt_one_is_salvaged() {
         "{second}"
     );
 
-    fs::remove_file(largest_object(&c)).unwrap();
+    fs::remove_file(largest_pack(&c)).unwrap();
     backup(&c, 1, "restore --latest v --into v --yes");
     backup(&c, 0, "create --volume v");
     backup(
@@ -176,7 +180,7 @@ fn a_schedule_finds_and_repairs_corruption_and_reports_what_stays_lost() {
     // The volume still has the first of these two corrupt blocks.
     let pack = fs::File::options()
         .write(true)
-        .open(largest_object(&c))
+        .open(largest_pack(&c))
         .unwrap();
     pack.write_all_at(&[0; 64], 1 << 20).unwrap();
     corrupt(&c);
