@@ -10,10 +10,10 @@ CLUSTER = $(TARGET)/debug/ashlar-kubernetes --tools "$$(.ci/install-go-tools.sh 
 CONTENDERS = --baseline $(TARGET)/baseline $$([ ! -d $(TARGET)/ceph ] || echo --ceph $(TARGET)/ceph)
 
 .DEFAULT_GOAL := help
-.PHONY: help build install uninstall deb demo check test test-long docs sim fuzz chaos kubernetes conformance kubernetes-setup bench bench-quick bench-setup bench-csi images fmt clean-dev
+.PHONY: help build install uninstall deb demo check test test-long docs sim fuzz chaos kubernetes conformance kubernetes-setup bench bench-quick bench-setup bench-csi bench-backups images fmt clean-dev
 
 help: ## List the targets
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
+	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 15
 
 build: ## Build the release binaries into target/release
 	$(CARGO) build --release --locked $(PROGRAMS)
@@ -81,6 +81,11 @@ bench-setup: build
 
 bench-csi: build ## Benchmark the CSI driver with 1,000 volumes
 	@$(BIN)/ashlar-bench csi
+
+bench-backups: build ## Count what backups to a local S3 server cost; needs micromamba
+	@.ci/install-tools.sh demo
+	@.ci/install-conda.sh $(TARGET)/seaweedfs seaweedfs=4.18
+	@$(BIN)/ashlar-bench backups --weed $(TARGET)/seaweedfs/bin/weed
 
 images: ## Build both container images as OCI archives in target/images/out
 	@.ci/images.sh compile

@@ -19,7 +19,8 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 use scenarios::{
-    compare, costs, csi, demo, multi_attach, neighbours, overhead, rebuild, scale, snapshots, speed,
+    backups, compare, costs, csi, demo, multi_attach, neighbours, overhead, rebuild, scale,
+    snapshots, speed,
 };
 
 /// Run the Ashlar demo and benchmarks
@@ -37,7 +38,7 @@ enum Command {
     /// checks pass
     Demo(demo::DemoArgs),
     /// Run `compare` on disk and on tmpfs, measure memory and failover, then run all other
-    /// benchmarks except `costs`
+    /// benchmarks except `costs` and `backups`
     Run(speed::RunArgs),
     /// Compare I/O performance and CPU cost with raw files, qemu-nbd, Ceph RBD and release 0.1.0
     Compare(compare::CompareArgs),
@@ -58,6 +59,8 @@ enum Command {
     Scale(scale::ScaleArgs),
     /// Count the bytes and memory that snapshots, restarts, resyncs and trims cost on large volumes
     Costs(costs::CostsArgs),
+    /// Count the bytes, requests and memory of backups to a local S3 server
+    Backups(backups::BackupsArgs),
 }
 
 fn main() -> ExitCode {
@@ -72,6 +75,7 @@ fn main() -> ExitCode {
         Command::Sharing(options) => multi_attach::run(&options),
         Command::Overhead(options) => overhead::run(&options),
         Command::Costs(args) => costs::run(&args),
+        Command::Backups(args) => backups::run(&args),
         Command::Scale(args) => scale::run(&args),
     };
     match result {

@@ -5,4 +5,5 @@ pub mod cluster;
 pub mod fio;
 pub mod matrix;
 pub mod programs;
+pub mod s3;
 pub mod series;

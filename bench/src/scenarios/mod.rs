@@ -1,5 +1,6 @@
 //! One module per subcommand.
 
+pub mod backups;
 pub mod compare;
 pub mod costs;
 pub mod csi;
