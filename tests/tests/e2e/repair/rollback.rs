@@ -201,12 +201,21 @@ fn promote_once_reported(cluster: &Cluster) {
 
     let disks = cluster.json(&["disk", "list"]);
     let disk = disks[0]["id"].as_str().unwrap();
-    cluster.ok(&[
-        "replica",
-        "promote",
-        "v",
-        disk,
-        "--accept-data-loss",
-        "--end-holder",
-    ]);
+    // An open between the command's preview and its request ends the epoch that it has reviewed.
+    wait_until("the promotion", LIMIT, || {
+        let output = cluster.ashlar(&[
+            "replica",
+            "promote",
+            "v",
+            disk,
+            "--accept-data-loss",
+            "--end-holder",
+        ]);
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            output.status.success() || error.contains("expected_epoch"),
+            "{error}"
+        );
+        output.status.success().then_some(())
+    });
 }
