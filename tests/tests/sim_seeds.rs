@@ -246,6 +246,7 @@ fn the_mirror_oracle_detects_a_faulty_worker() {
         Mistake::CheckpointWithoutFlush,
         Mistake::KeepAbandonedTransfer,
         Mistake::PromoteWithoutRollback,
+        Mistake::ResumeWithoutRewind,
     ] {
         let fails = |seed| std::panic::catch_unwind(|| mirror::run(seed, Some(mistake))).is_err();
         assert!((0..1000).any(fails), "{mistake:?}");

@@ -156,6 +156,7 @@ impl<'a> Attempt<'a> {
             attempt: mirror.attempt,
             point,
             volumes,
+            defers_zeros: true,
         });
         let mirror = cluster
             .advance(mirror, "begin to write the standby", begin)

@@ -202,6 +202,7 @@ impl Operation {
                     _,
                     MirrorChange::Observe(_)
                         | MirrorChange::Follow(..)
+                        | MirrorChange::Rewind { .. }
                         | MirrorChange::Begin { .. }
                         | MirrorChange::Checkpoint { .. }
                 )

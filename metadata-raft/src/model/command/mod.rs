@@ -577,7 +577,10 @@ impl Operation {
             | Self::RestoreVolume { .. }
             | Self::PurgeVolume(_)
             | Self::ExpireTrash { .. } => trash::LEVEL,
-            Self::ChangeMirror(_, MirrorChange::Succeed(_) | MirrorChange::Follow(..))
+            Self::ChangeMirror(
+                _,
+                MirrorChange::Succeed(_) | MirrorChange::Follow(..) | MirrorChange::Rewind { .. },
+            )
             | Self::RetakePoint(..) => mirror::SUCCESSION_LEVEL,
             Self::RecordVerification(..) => super::Verification::LEVEL,
             Self::ChangeMirror(..) | Self::ReservePoint(..) => mirror::LEVEL,

@@ -247,6 +247,11 @@ pub enum MirrorChange {
     Succeed(NewMirror),
     /// Records the labels and limits of one of the peer's volumes (M15).
     Follow(VolumeId, Attributes),
+    /// Discards the checkpoint of an unfinished transfer, before an older worker's attempt (M5).
+    Rewind {
+        /// The number of attempts so far.
+        attempt: u64,
+    },
 }
 
 /// All mirrors of a cluster.
@@ -355,6 +360,7 @@ impl State {
             MirrorChange::Configure(settings) => self.configure_mirror(id, *settings),
             MirrorChange::Succeed(new) => self.succeed_mirror(id, new),
             MirrorChange::Follow(volume, peer) => self.follow_attributes(id, *volume, peer),
+            MirrorChange::Rewind { attempt } => self.rewind_transfer(id, *attempt),
             MirrorChange::Demote => self.demote_mirror(id),
             MirrorChange::Promote { force } => self.promote_mirror(id, *force),
             MirrorChange::Resync => self.resync_mirror(id),

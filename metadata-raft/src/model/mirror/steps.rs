@@ -102,6 +102,20 @@ impl State {
         Ok(())
     }
 
+    /// Also ends the current attempt, whose late checkpoint would restore the position.
+    pub(super) fn rewind_transfer(&mut self, id: MirrorId, attempt: u64) -> Result<(), Refusal> {
+        let mut mirror = self.require_mirror(id)?;
+        if attempt == mirror.attempt
+            && !mirror.is_received()
+            && let Some(transfer) = &mut mirror.transfer
+        {
+            (transfer.position, transfer.bytes) = (None, 0);
+            self.end_attempt(&mut mirror)?;
+            self.mirrors.insert(mirror);
+        }
+        Ok(())
+    }
+
     pub(super) fn checkpoint(
         &mut self,
         id: MirrorId,

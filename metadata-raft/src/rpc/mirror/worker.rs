@@ -89,6 +89,9 @@ pub(crate) async fn advance_mirror(
         }
         Some(Step::Begin(begin)) => {
             follow(cx, mirror, begin.volumes).await?;
+            if !begin.defers_zeros && begin.point.is_some() {
+                rewind(cx, mirror, begin.attempt).await?;
+            }
             MirrorChange::Begin {
                 owner: client_id(&begin.client_id)?,
                 attempt: begin.attempt,
@@ -120,6 +123,17 @@ pub(crate) async fn advance_mirror(
 
 fn has_succession(cx: &Context) -> bool {
     cx.consensus.state().level().0 >= SUCCESSION_LEVEL
+}
+
+/// M5. An older worker would skip the zeros that the last checkpoint does not cover.
+async fn rewind(cx: &Context, mirror: MirrorId, attempt: u64) -> Result<(), Fault> {
+    cx.consensus.linearize().await?;
+    let transfer = current(cx, mirror)?.transfer;
+    if transfer.is_some_and(|t| t.overwrites || t.zeros_last) {
+        let change = MirrorChange::Rewind { attempt };
+        propose(cx, RequestKey::generate(), mirror, change).await?;
+    }
+    Ok(())
 }
 
 /// M15. Labels that do not fit must not hold up the data.

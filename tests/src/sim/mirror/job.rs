@@ -19,6 +19,8 @@ enum Action {
     /// The leader's snapshots after a rollback, which may fail (M8).
     Retake,
     Commit(Vec<SnapshotId>),
+    /// The leader's command before the attempt of an older worker (M5).
+    Rewind(u64),
     Begin(u64, Option<PointId>),
     Open(usize),
     /// Makes an open volume equal to a snapshot, or zeroes it.
@@ -51,6 +53,8 @@ pub(super) struct Job {
     /// The target and the base.
     points: Option<(PointId, Option<PointId>)>,
     transfer: MirrorTransfer,
+    /// A worker of a release that writes zeros in order.
+    is_older: bool,
     unflushed: Vec<(usize, usize, u64)>,
     /// Whether it continued from a checkpoint of another job.
     pub has_resumed: bool,
@@ -64,10 +68,15 @@ pub(super) fn random_id(rng: &mut Rng) -> [u8; 16] {
 
 impl Job {
     pub fn new(step: MirrorStep, mirror: &Mirror, rng: &mut Rng) -> Self {
+        let is_older = rng.chance(1, 8);
         let actions = match step {
             MirrorStep::Adopt => (0..VOLUMES.len()).map(Action::Adopt).collect(),
             MirrorStep::TakePoint => vec![Action::Reserve],
-            MirrorStep::Receive(point) => vec![Action::Begin(mirror.attempt, Some(point))],
+            MirrorStep::Receive(point) => {
+                let rewind = is_older.then_some(Action::Rewind(mirror.attempt));
+                let begin = Action::Begin(mirror.attempt, Some(point));
+                rewind.into_iter().chain([begin]).collect()
+            }
             MirrorStep::RollBack => vec![Action::Begin(mirror.attempt, None)],
         };
         Self {
@@ -75,6 +84,7 @@ impl Job {
             actions: actions.into(),
             points: None,
             transfer: MirrorTransfer::default(),
+            is_older,
             unflushed: Vec::new(),
             has_resumed: false,
         }
@@ -136,6 +146,10 @@ impl Job {
                 ));
             }
             Action::Commit(snapshots) => site.commit(&snapshots),
+            Action::Rewind(attempt) => {
+                scene.mistake == Some(Mistake::ResumeWithoutRewind)
+                    || send(scene, MirrorChange::Rewind { attempt })
+            }
             Action::Begin(attempt, point) => return self.begin(attempt, point, scene),
             Action::Open(index) => site.open(index, owner, Operation::OpenToRevert),
             Action::Restore(index, snapshot) => {
@@ -193,6 +207,9 @@ impl Job {
         let mut actions = Vec::new();
         let message = convert::message(&scene.site.state, &mirror, 0);
         self.transfer = message.transfer.unwrap_or_default();
+        if self.is_older {
+            (self.transfer.overwrites, self.transfer.zeros_last) = (false, false);
+        }
         if position.is_none() && !self.transfer.overwrites {
             let base = match transfer {
                 Some(transfer) => transfer.base.and_then(|id| mirror.point(id)),

@@ -33,6 +33,8 @@ pub enum Mistake {
     KeepAbandonedTransfer,
     /// A forced promotion exposes an unfinished transfer.
     PromoteWithoutRollback,
+    /// An older worker resumes a transfer whose zeros were deferred.
+    ResumeWithoutRewind,
 }
 
 /// How often things happened.

@@ -278,6 +278,7 @@ fn create_standby(world: &mut World, name: String) -> Result<(), String> {
         attempt: observed.attempt,
         point: Some(point),
         volumes: Vec::new(),
+        defers_zeros: true,
     };
     advance(world, Step::Begin(attempt))?;
     fill(world, index, Mode::Standby)?;

@@ -2,6 +2,10 @@
 
 use std::time::Instant;
 
+use ashlar_proto::ids::ClientId;
+use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::rpc::metadata::advance_mirror_request::Step;
+use ashlar_proto::rpc::metadata::metadata_client::MetadataClient;
 use ashlar_tests::e2e::{Export, NbdClient, wait_until};
 
 use super::image::{Image, MIB, attached};
@@ -71,6 +75,50 @@ fn a_transfer_resumes_after_either_cluster_is_killed() {
         rest + bytes < ((SIZE_MIB + 1) * MIB) as u64,
         "{rest} bytes followed a checkpoint at {bytes}"
     );
+    b.ok("mirror drill data");
+    new.check(&b.cluster, "data-drill");
+}
+
+/// Begins an attempt as a worker would, and returns the position at which it must continue.
+#[tokio::main(flavor = "current_thread")]
+async fn begin_attempt(standby: &Site, defers_zeros: bool) -> Option<pb::MirrorPosition> {
+    let address = format!("http://{}", standby.cluster.metadata());
+    let mut client = MetadataClient::connect(address).await.unwrap();
+    let listed = client.list_mirrors(pb::ListMirrorsRequest::default()).await;
+    let mirror = listed.unwrap().into_inner().mirrors.remove(0);
+    let point = pb::MirrorPoint {
+        point_id: mirror.step_point_id,
+        snapshots: vec![pb::MirrorSnapshot::default()],
+        ..pb::MirrorPoint::default()
+    };
+    let request = pb::AdvanceMirrorRequest {
+        mirror_id: mirror.mirror_id,
+        step: Some(Step::Begin(pb::MirrorAttempt {
+            client_id: ClientId::generate().to_vec(),
+            attempt: mirror.attempt,
+            point: Some(point),
+            volumes: Vec::new(),
+            defers_zeros,
+        })),
+    };
+    let begun = client.advance_mirror(request).await.unwrap().into_inner();
+    begun.transfer.unwrap().position
+}
+
+#[test]
+fn an_older_worker_does_not_resume_a_transfer_with_deferred_trims() {
+    let [a, mut b] = pair(&small());
+    let (_, new) = diverge(&a, &b, || {});
+    a.ok(&format!(
+        "mirror enable data --interval 1s --rate-limit {RATE}"
+    ));
+    progress(&b, 0);
+    b.kill_worker();
+    assert!(begin_attempt(&b, true).unwrap().offset > 0);
+    assert_eq!(begin_attempt(&b, false), None);
+    b.start_worker(&[]);
+    a.ok("mirror enable data --rate-limit 0");
+    b.catch_up();
     b.ok("mirror drill data");
     new.check(&b.cluster, "data-drill");
 }
