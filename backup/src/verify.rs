@@ -65,19 +65,24 @@ pub async fn verify(
     verify_share(repository, names, share, progress).await
 }
 
-/// Fails if an object of the backup is missing, or is suspect and corrupt.
+/// Fails if the backup was deleted, or an object of it is missing, or is suspect and corrupt.
 pub(crate) async fn check_complete(repository: &Repository, manifest: &Manifest) -> Result<()> {
-    let mut report = verify_share(
-        repository,
-        vec![manifest.object_name()],
-        Share::NONE,
-        &Silent,
-    )
-    .await?;
-    report
-        .problems
-        .pop()
-        .map_or(Ok(()), |problem| Err(problem.error))
+    let names = vec![manifest.object_name()];
+    let mut report = verify_share(repository, names, Share::NONE, &Silent).await?;
+    if let Some(problem) = report.problems.pop() {
+        return Err(problem.error);
+    }
+    // Last, because verification ignores the losses of a deleted backup.
+    check_listed(repository, manifest).await
+}
+
+/// Fails if the backup was deleted.
+pub(crate) async fn check_listed(repository: &Repository, manifest: &Manifest) -> Result<()> {
+    let name = manifest.object_name();
+    match repository.storage.head(&name).await? {
+        Some(_) => Ok(()),
+        None => Err(BackupError::Missing(name)),
+    }
 }
 
 /// Checks that all objects exist, and reads the suspect ones and a share of the others.

@@ -97,14 +97,17 @@ impl PageWriter<'_> {
             .filter(|pack| !reusable.has(*pack))
             .collect();
         changed.extend(drop_smallest(&mut kept, PACKS_MAX));
-        changed.sort();
         for (pack, blocks) in kept {
             let listed = listing.pack(pack);
             if listed.regular().is_none() || corrupt.contains(&pack) {
-                self.repair(Want::whole(pack, listed, &blocks), uploads)
-                    .await?;
+                let lost = self.lost(Want::whole(pack, listed, &blocks)).await?;
+                match self.job.may_patch && !lost.is_empty() {
+                    true => self.patch(pack, &lost, uploads).await?,
+                    false => changed.extend(lost),
+                }
             }
         }
+        changed.sort();
         self.store(&changed, reusable, &mut map, uploads).await?;
         let text = map.to_bytes();
         if text.is_empty() {
@@ -161,21 +164,31 @@ impl PageWriter<'_> {
             .collect()
     }
 
-    /// Uploads the blocks that a suspect pack has lost.
-    async fn repair(&self, want: Want<'_>, uploads: &mut Uploads<'_>) -> Result<()> {
+    /// The blocks that a suspect pack has lost.
+    async fn lost(&self, want: Want<'_>) -> Result<Vec<BlockNumber>> {
         let Some(loss) = Fetcher::new(self.job.repository, self.folder)
             .check(want)
             .await?
         else {
-            return Ok(());
+            return Ok(Vec::new());
         };
         tracing::warn!(
             "{}; uploading {} of its blocks again",
             loss.problem.error,
             loss.blocks.len()
         );
-        let mut patch = Builder::new(&self.job.repository.codec, self.folder, want.pack, true);
-        let mut batches = pin!(self.read(&loss.blocks, Reusable::default()));
+        Ok(loss.blocks)
+    }
+
+    /// Uploads lost blocks under the id of their pack.
+    async fn patch(
+        &self,
+        pack: PackId,
+        lost: &[BlockNumber],
+        uploads: &mut Uploads<'_>,
+    ) -> Result<()> {
+        let mut patch = Builder::new(&self.job.repository.codec, self.folder, pack, true);
+        let mut batches = pin!(self.read(lost, Reusable::default()));
         while let Some(batch) = batches.try_next().await? {
             for read in batch {
                 match read {
@@ -190,7 +203,7 @@ impl PageWriter<'_> {
             }
         }
         self.job.source.confirm().await?;
-        uploads.counts.read_bytes += (loss.blocks.len() * BLOCK) as u64;
+        uploads.counts.read_bytes += (lost.len() * BLOCK) as u64;
         uploads.pack(patch).await
     }
 

@@ -120,7 +120,7 @@ impl<'a> Contents<'a> {
     /// Fails for missing objects, before a restore overwrites anything.
     pub(crate) async fn check(&self) -> Result<()> {
         match self.is_salvage {
-            true => Ok(()),
+            true => verify::check_listed(self.repository, self.manifest).await,
             false => verify::check_complete(self.repository, self.manifest).await,
         }
     }

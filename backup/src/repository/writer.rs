@@ -9,6 +9,7 @@
 //! - Segments that are not read come from the base, or are zero without one.
 
 use std::collections::BTreeSet;
+use std::future::Ready;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -107,10 +108,12 @@ pub async fn backup(
     plan: Plan,
     progress: &dyn Progress,
 ) -> Result<Manifest> {
-    backup_if(repository, source, plan, progress, async || Ok(())).await
+    let confirm = None::<fn() -> Ready<Result<()>>>;
+    back_up(repository, source, plan, progress, confirm).await
 }
 
 /// The same, unless `confirm` fails: it is asked after the last read whether all that was read is of one state.
+/// That is too late for patches, so this does not repair older backups. [`Source::confirm`] allows both.
 ///
 /// # Errors
 /// As for [`backup`], and that of `confirm`.
@@ -120,6 +123,16 @@ pub async fn backup_if(
     plan: Plan,
     progress: &dyn Progress,
     confirm: impl AsyncFnOnce() -> Result<()>,
+) -> Result<Manifest> {
+    back_up(repository, source, plan, progress, Some(confirm)).await
+}
+
+async fn back_up(
+    repository: &Repository,
+    source: &dyn Source,
+    plan: Plan,
+    progress: &dyn Progress,
+    confirm: Option<impl AsyncFnOnce() -> Result<()>>,
 ) -> Result<Manifest> {
     let geometry = Geometry {
         size_bytes: plan.size_bytes,
@@ -148,6 +161,7 @@ pub async fn backup_if(
         plan: &plan,
         progress,
         to_read: plan.to_read(geometry),
+        may_patch: confirm.is_none(),
         base_pages: plan
             .base
             .as_ref()
@@ -230,6 +244,8 @@ pub(crate) struct Job<'a> {
     pub plan: &'a Plan,
     pub progress: &'a dyn Progress,
     pub to_read: SegmentSet,
+    /// Whether [`Source::confirm`] alone proves the reads.
+    pub may_patch: bool,
     base_pages: Vec<ContentId>,
 }
 
@@ -238,7 +254,7 @@ impl Job<'_> {
         &self,
         lock: &Lock,
         losses: BTreeSet<String>,
-        confirm: impl AsyncFnOnce() -> Result<()>,
+        confirm: Option<impl AsyncFnOnce() -> Result<()>>,
     ) -> Result<Manifest> {
         let began_unix_ms = now_unix_ms();
         self.progress.begin(self.to_read.bytes());
@@ -255,7 +271,9 @@ impl Job<'_> {
         };
         let pages = ids.into_iter().map(text).collect();
         self.source.confirm().await?;
-        Box::pin(confirm()).await?;
+        if let Some(confirm) = confirm {
+            Box::pin(confirm()).await?;
+        }
         let manifest = Manifest {
             format: self.repository.description().format,
             backup_id: Uuid::now_v7(),

@@ -136,6 +136,44 @@ async fn a_source_that_changed_under_a_repair_patches_nothing() {
 }
 
 #[tokio::test]
+async fn a_backup_with_a_late_confirmation_is_whole_but_patches_nothing() {
+    let ((objects, repo), image) = (of_format(2).await, noise(1, 4096));
+    let base = full(&repo, &image).await.unwrap();
+    let names = objects.names().await;
+    let pack = names.iter().find(|name| name.ends_with(".pack"));
+    objects.delete(pack.unwrap()).await;
+    let unchanged = || plan(4096, Some(base.clone()), difference(&image, &image));
+    let (stale, refuse) = (Image::new(noise(2, 4096)), async || {
+        Err(crate::BackupError::Mismatch("it changed".into()))
+    });
+    let refused = writer::backup_if(&repo, &stale, unchanged(), &Silent, refuse).await;
+    refused.unwrap_err();
+    assert_eq!(lost_bytes(&repo, &base, &image).await, 4096);
+    let source = Image::new(image.clone());
+    let next = writer::backup_if(&repo, &source, unchanged(), &Silent, async || Ok(())).await;
+    assert!(restored(&repo, &next.unwrap()).await.unwrap() == image);
+}
+
+#[tokio::test]
+async fn a_deleted_backup_fails_the_check_before_a_restore() {
+    for format in [1, 2] {
+        let (_, repo) = of_format(format).await;
+        let backup = full(&repo, &noise(1, 4096)).await.unwrap();
+        let contents = Contents::new(&repo, &backup, &Silent);
+        contents.check().await.unwrap();
+        writer::delete(&repo, &backup.object_name()).await.unwrap();
+        collect(&repo).await.unwrap();
+        for contents in [
+            contents,
+            Contents::new(&repo, &backup, &Silent).salvage(true),
+        ] {
+            let error = contents.check().await.unwrap_err();
+            assert!(matches!(error, crate::BackupError::Missing(_)), "{error}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_salvage_fails_when_the_store_does() {
     for format in [1, 2] {
         let (objects, repo) = of_format(format).await;
