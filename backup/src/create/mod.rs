@@ -63,7 +63,7 @@ pub struct Created {
 pub struct Report {
     /// The backups that succeeded.
     pub created: Vec<Created>,
-    /// The failures of the other volumes, or else of garbage collection.
+    /// The failures of the other volumes, and of retention.
     pub result: Result<()>,
 }
 
@@ -99,18 +99,13 @@ impl Backup<'_> {
         for snapshot in &snapshots {
             views.push(view(cluster, snapshot).await);
         }
-        let (mut created, mut failures, mut has_garbage) = (Vec::new(), Vec::new(), false);
+        let (mut created, mut failures) = (Vec::new(), Vec::new());
         for (snapshot, view) in snapshots.iter().zip(views) {
-            let done = async {
-                let result = async { Box::pin(self.back_up(snapshot, view?)).await }.await;
-                if owns_snapshots {
-                    self.delete_unneeded_snapshots(snapshot, &result).await;
-                }
-                let backup = result?;
-                has_garbage |= self.apply_retention(&backup.manifest).await?;
-                Ok::<_, Failure>(backup)
-            };
-            match done.await {
+            let result = async { Box::pin(self.back_up(snapshot, view?)).await }.await;
+            if owns_snapshots {
+                self.delete_unneeded_snapshots(snapshot, &result).await;
+            }
+            match result {
                 Ok(backup) => created.push(backup),
                 Err(failure) if snapshots.len() == 1 => failures.push(failure),
                 Err(failure) => {
@@ -124,13 +119,8 @@ impl Backup<'_> {
         {
             tracing::warn!("cannot delete the snapshots of deleted volumes: {error}");
         }
-        // Once for all volumes, because it reads every manifest and page of the repository.
-        if has_garbage
-            && let Err(error) = retention::reclaim_space(repository).await
-            && failures.is_empty()
-        {
-            let context = "the backups are complete, but garbage collection failed";
-            failures.push(Failure::from(error).context(context));
+        if let (Some(schedule), Some(keep)) = (&self.options.schedule, self.options.keep) {
+            failures.extend(expire(repository, &created, schedule, keep).await.err());
         }
         let failure = failures.into_iter().reduce(|all, next| Failure {
             message: format!("{all}; {next}"),
@@ -199,18 +189,33 @@ impl Backup<'_> {
             tracing::warn!("an unneeded snapshot remains: {error}");
         }
     }
+}
 
-    /// Returns whether any backup was deleted.
-    async fn apply_retention(&self, newest: &Manifest) -> Result<bool> {
-        let (Some(schedule), Some(keep)) = (&self.options.schedule, self.options.keep) else {
-            return Ok(false);
-        };
-        let applied = retention::apply(self.repository, newest, schedule, keep).await;
-        applied.map_err(|error| {
-            let id = newest.backup_id;
-            Failure::from(error).context(&format!("backup {id} is complete, but retention failed"))
-        })
+/// Applies retention to the volumes of `created`, and collects the garbage. A failed volume does not
+/// stop the others.
+pub(crate) async fn expire(
+    repository: &Repository,
+    created: &[Created],
+    schedule: &str,
+    keep: u32,
+) -> Result<()> {
+    let (mut result, mut has_garbage) = (Ok(()), false);
+    for Created { manifest, .. } in created {
+        match retention::apply(repository, manifest, schedule, keep).await {
+            Ok(has_deleted) => has_garbage |= has_deleted,
+            Err(error) => {
+                let id = manifest.backup_id;
+                let context = format!("backup {id} is complete, but retention failed");
+                result = result.and(Err(Failure::from(error).context(&context)));
+            }
+        }
     }
+    // Once for all volumes, because it reads every manifest and page of the repository.
+    if has_garbage && let Err(error) = retention::reclaim_space(repository).await {
+        let context = "the backups are complete, but garbage collection failed";
+        result = result.and(Err(Failure::from(error).context(context)));
+    }
+    result
 }
 
 /// Opens a snapshot for reading.

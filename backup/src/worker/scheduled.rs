@@ -1,6 +1,8 @@
 //! A scheduled run: backups, and then the verification of a share of their volumes' data (J11).
 //!
-//! Invariant: the run fails if a volume's newest backup is known to be incomplete.
+//! Invariants:
+//! - The run fails if a volume's newest backup is known to be incomplete.
+//! - Retention comes last, so that a corrupt backup does not displace an intact one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -8,10 +10,10 @@ use std::time::Duration;
 use ashlar_proto::rpc::metadata as pb;
 
 use super::task::Found;
-use crate::create::{Backup, Created, Options, Subject};
+use crate::create::{Backup, Created, Options, Subject, expire};
 use crate::failure::{Failure, FailureKind as Kind, Result};
 use crate::repository::manifest::parse_object_name;
-use crate::repository::now_unix_ms;
+use crate::repository::{now_unix_ms, writer};
 use crate::verify::{Report, Share, mark_suspects, verify_share};
 use crate::{Cluster, Location, Progress, Repository, Silent};
 
@@ -34,7 +36,7 @@ pub(super) async fn execute(
         job,
         read_bytes: AtomicU64::new(0),
     };
-    let report = run.back_up(Some(job.keep)).await?;
+    let report = run.back_up().await?;
     let mut found = Found {
         failure: report.result.err(),
         ..Found::default()
@@ -46,7 +48,7 @@ pub(super) async fn execute(
             period.as_millis() as u64,
         );
         let verified = run
-            .verify_and_repair(share, &report.created, &mut found.verification)
+            .verify_and_expire(share, report.created, &mut found.verification)
             .await;
         found.failure = found.failure.or(verified.err());
     }
@@ -75,13 +77,12 @@ impl Progress for Run<'_> {
 }
 
 impl Run<'_> {
-    async fn back_up(&self, keep: Option<u32>) -> Result<crate::create::Report> {
+    async fn back_up(&self) -> Result<crate::create::Report> {
         let backup = Backup {
             cluster: self.cluster,
             repository: &self.repository,
             options: Options {
                 schedule: Some(self.job.schedule.clone()),
-                keep,
                 ..Options::default()
             },
             progress: &Silent,
@@ -89,32 +90,47 @@ impl Run<'_> {
         Box::pin(backup.run(Subject::Volumes(self.job.volume_ids.clone()))).await
     }
 
-    async fn verify_and_repair(
+    async fn verify_and_expire(
         &self,
         share: Share,
-        created: &[Created],
+        mut created: Vec<Created>,
         status: &mut Option<pb::BackupVerification>,
     ) -> Result<()> {
         let report = self.verify(share).await?;
         *status = Some(self.status(share, &report));
-        let needs_repair = is_any_bad(created, &report);
-        if !report.problems.is_empty() {
-            mark_suspects(&self.repository, &report, needs_repair).await?;
+        if report.problems.is_empty() {
+            return self.expire(&created).await;
         }
-        if !needs_repair {
-            return Ok(());
+        let needs_repair = is_any_bad(&created, &report);
+        mark_suspects(&self.repository, &report, needs_repair).await?;
+        let result = async {
+            if needs_repair {
+                created = self.replace(&created).await?;
+            }
+            self.expire(&created).await
+        };
+        let result = result.await;
+        // The repair or retention may have removed the problem.
+        *status = Some(self.status(share, &self.verify(Share::NONE).await?));
+        result
+    }
+
+    /// Backs up once more. The run's first backups then go, so that it takes one place in retention.
+    async fn replace(&self, first: &[Created]) -> Result<Vec<Created>> {
+        let again = self.back_up().await?;
+        again.result?;
+        if is_any_bad(&again.created, &self.verify(Share::NONE).await?) {
+            let message = "the new backup is corrupt even after a repair";
+            return Err(Failure::new(Kind::Other, message).hint("check the object store"));
         }
-        // Without retention, so that a corrupt backup does not displace an intact one.
-        let again = self.back_up(None).await?;
-        let report = self.verify(Share::NONE).await?;
-        *status = Some(self.status(share, &report));
-        match is_any_bad(&again.created, &report) {
-            true => Err(
-                Failure::new(Kind::Other, "the new backup is corrupt even after a repair")
-                    .hint("check the object store"),
-            ),
-            false => again.result,
+        for Created { manifest, .. } in first {
+            writer::delete(&self.repository, &manifest.object_name()).await?;
         }
+        Ok(again.created)
+    }
+
+    async fn expire(&self, created: &[Created]) -> Result<()> {
+        expire(&self.repository, created, &self.job.schedule, self.job.keep).await
     }
 
     async fn verify(&self, share: Share) -> Result<Report> {

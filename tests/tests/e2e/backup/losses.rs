@@ -4,9 +4,11 @@
 use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
-use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, NbdClient, wait_until};
+use ashlar_platform::testing::skipped;
+use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, NbdClient, have, wait_until};
 use serde_json::{Value, json};
 
 use super::repositories::{files, image, noise};
@@ -116,6 +118,46 @@ fn a_lost_pack_is_uploaded_again_and_a_corrupt_one_is_salvaged() {
     assert!(fs::read(&file).unwrap() == [expected, vec![0xee]].concat());
 }
 
+/// A loop device, which is detached when this is dropped.
+struct LoopDevice(String);
+
+impl Drop for LoopDevice {
+    fn drop(&mut self) {
+        let _ = Command::new("losetup").args(["--detach", &self.0]).status();
+    }
+}
+
+#[test]
+fn a_backup_restores_to_a_device_without_a_cluster() {
+    if !have(&["losetup"]) || fs::File::open("/dev/loop-control").is_err() {
+        return skipped("needs root and loop devices");
+    }
+    let c = Cluster::up(ClusterSpec {
+        members: 1,
+        daemons: 1,
+        ..ClusterSpec::default()
+    });
+    c.volume("v", "8MiB", 1);
+    write(&c, [(4096, noise(1, SIZE / 2))]);
+    backup(&c, 0, "create --volume v");
+    let expected = [image(&c, "v"), vec![0xee; 4096]].concat();
+    c.ok(&["dev", "down"]);
+    let file = c.scratch("device.img");
+    fs::write(&file, vec![0xee; expected.len()]).unwrap();
+    let mut attach = Command::new("losetup");
+    let attached = attach.args(["--find", "--show"]).arg(&file).output();
+    let device = LoopDevice(
+        String::from_utf8(attached.unwrap().stdout)
+            .unwrap()
+            .trim()
+            .to_owned(),
+    );
+    let restore = format!("restore --latest v --file {}", device.0);
+    backup(&c, 4, &restore);
+    backup(&c, 0, &format!("{restore} --overwrite"));
+    assert!(fs::read(&file).unwrap() == expected);
+}
+
 #[test]
 fn changes_across_and_between_pages_are_read_exactly() {
     const PAGE: usize = 4 << 30;
@@ -194,7 +236,7 @@ fn a_schedule_finds_and_repairs_corruption_and_reports_what_stays_lost() {
         "--volume",
         "v",
         "--keep",
-        "2",
+        "100",
         "--backup-to",
         &url(&c),
     ]);
@@ -215,6 +257,12 @@ fn a_schedule_finds_and_repairs_corruption_and_reports_what_stays_lost() {
         "{shown}"
     );
     assert_eq!(backup(&c, 1, "verify")["bad_backups"], json!([first]));
+    // The backup that needed the repair was replaced, so it is the base of another but is gone.
+    let listed = backup(&c, 0, "list");
+    let listed = listed.as_array().unwrap();
+    let is_listed = |id: &Value| listed.iter().any(|backup| backup["id"] == *id);
+    let mut bases = listed.iter().map(|backup| &backup["base"]);
+    assert!(bases.any(|base| base.is_string() && !is_listed(base)));
     let status = c.json(&["cluster", "status"]);
     assert!(
         status["health"] == "degraded" && status.to_string().contains("AshlarBackupCorrupt"),
