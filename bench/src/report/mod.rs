@@ -148,6 +148,19 @@ pub fn limit_row(
     }
 }
 
+/// A row without a target.
+pub(crate) fn figure_row(
+    id: &'static str,
+    title: impl Into<Cow<'static, str>>,
+    unit: &'static str,
+    value: f64,
+) -> Row {
+    Row {
+        bar: String::new(),
+        ..limit_row(id, title, unit, value, f64::INFINITY)
+    }
+}
+
 /// A row whose value must not be lower than this.
 pub fn floor_row(
     id: &'static str,

@@ -8,22 +8,29 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
+use ashlar_platform::os::random::request_id;
+use ashlar_proto::backup_request::SOURCE_LABEL;
+use ashlar_proto::ids::SnapshotId;
+use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::rpc::metadata::metadata_client::MetadataClient;
 use clap::Args;
 use procfs::process::Process;
 use serde_json::Value;
 use tempfile::{NamedTempFile, TempDir};
+use tokio::runtime::Runtime;
+use tonic::transport::Channel;
 
 use crate::harness::cluster::{Cluster, Server};
 use crate::harness::fio::{self, Target};
 use crate::harness::programs::Programs;
 use crate::harness::s3::{S3, Traffic};
-use crate::report::{self, Options, Row, limit_row};
+use crate::report::{self, Options, Row, figure_row, limit_row};
 
 const BLOCK: u64 = 4096;
 const KEEP: usize = 7;
 const POLL: Duration = Duration::from_millis(20);
-const SCHEDULE_WAIT_MAX: Duration = Duration::from_secs(3600);
+const RUN_WAIT_MAX: Duration = Duration::from_secs(3600);
 
 #[derive(Args, Debug)]
 pub struct BackupsArgs {
@@ -49,10 +56,11 @@ pub fn run(args: &BackupsArgs) -> Result<bool> {
         rig.first_backup()?;
         rig.incrementals("upload-1-percent", 100, incrementals, 2.0)?;
         rig.restore()?;
+        rig.worker_restores()?;
         // Now, when the block maps are largest.
         rig.incrementals("upload-0.1-percent", 1000, 3, 4.0)?;
         rig.retention()?;
-        rig.worker()?;
+        rig.worker_backups()?;
         rig.cluster.discard_data();
         rows.append(&mut rig.rows);
     }
@@ -93,7 +101,7 @@ impl Rig {
     fn start(work: &Path, weed: &Path, mib: u64) -> Result<Self> {
         let options = format!(
             "--daemons 1 --members 1 --preallocate --disk-size {}MiB --log-size 256MiB --scrub-interval 0",
-            mib * 3 / 2 + 512
+            mib * 7 / 2 + 512
         );
         let directory = work.join(format!("backups-{mib}"));
         let cluster = Cluster::up(&directory, &words(&options))?;
@@ -131,11 +139,10 @@ impl Rig {
     ) {
         let title = format!("{} MiB: {title}", self.size_bytes >> 20);
         println!("{title}: {} {unit}", report::number(value));
-        let mut row = limit_row(id, title, unit, value, limit.unwrap_or(f64::INFINITY));
-        if limit.is_none() {
-            row.bar.clear();
-        }
-        self.rows.push(row);
+        self.rows.push(match limit {
+            Some(limit) => limit_row(id, title, unit, value, limit),
+            None => figure_row(id, title, unit, value),
+        });
     }
 
     fn command(&self, line: &str) -> Result<Command> {
@@ -331,8 +338,7 @@ impl Rig {
         Ok(())
     }
 
-    /// A worker at its default concurrency runs two first backups at once.
-    fn worker(&mut self) -> Result<()> {
+    fn start_worker(&self) -> Result<Server> {
         // Otherwise the member's own worker would claim the runs.
         self.cluster.ashlar(&words("dev kill metadata-1"))?;
         let mut start = self.command("dev start metadata-1 --dir")?;
@@ -343,10 +349,35 @@ impl Rig {
             start.output()?.status.success(),
             "cannot restart the metadata member"
         );
-        let worker = Server::spawn(
+        // Waits for its election.
+        self.cluster.ashlar(&words("volume list"))?;
+        Server::spawn(
             self.command("backup worker")?,
             &self.scratch.path().join("worker.log"),
-        )?;
+        )
+    }
+
+    fn record_worker(&mut self, id: &'static str, runs: &str, worker: &Server) -> Result<()> {
+        let peak = peak_mib(worker.pid()).context("the worker has exited")?;
+        let title = format!("peak memory of a worker with two {runs}");
+        self.record(id, &title, "MiB", peak, Some(256.0));
+        self.s3.take_traffic();
+        Ok(())
+    }
+
+    /// A worker at its default concurrency restores the newest backup twice at once, as for claims.
+    fn worker_restores(&mut self) -> Result<()> {
+        let (worker, runtime) = (self.start_worker()?, Runtime::new()?);
+        let (id, _) = self.backups.last().context("there is no backup")?;
+        let client = self.cluster.client(&runtime)?;
+        let restore = |name| request_restore(client.clone(), name, self.size_bytes, id);
+        runtime.block_on(async { tokio::try_join!(restore("a"), restore("b")) })?;
+        self.record_worker("worker-restore-memory", "restores", &worker)
+    }
+
+    /// The same with two first backups.
+    fn worker_backups(&mut self) -> Result<()> {
+        let worker = self.start_worker()?;
         for name in ["a", "b"] {
             let mut create = self.command(&format!(
                 "schedule create {name} --volume v --keep 1 --backup-to s3://bench/{name}"
@@ -365,7 +396,7 @@ impl Rig {
             loop {
                 let shown = self.cluster.ashlar(&["schedule", "show", name])?;
                 ensure!(
-                    shown["failures"] == 0 && began.elapsed() < SCHEDULE_WAIT_MAX,
+                    shown["failures"] == 0 && began.elapsed() < RUN_WAIT_MAX,
                     "a scheduled backup failed: {}",
                     shown["last"]
                 );
@@ -375,14 +406,42 @@ impl Rig {
                 std::thread::sleep(Duration::from_secs(1));
             }
         }
-        let peak = peak_mib(worker.pid()).context("the worker has exited")?;
-        self.record(
-            "worker-memory",
-            "peak memory of a worker with two runs",
-            "MiB",
-            peak,
-            Some(256.0),
-        );
-        Ok(())
+        self.record_worker("worker-memory", "first backups", &worker)
     }
+}
+
+/// Restores a backup to a new volume, with the requests of the CSI driver.
+async fn request_restore(
+    mut client: MetadataClient<Channel>,
+    name: &str,
+    size_bytes: u64,
+    backup: &str,
+) -> Result<()> {
+    let create = pb::CreateVolumeRequest {
+        request_id: request_id(),
+        name: name.to_owned(),
+        size_bytes,
+        labels: [(SOURCE_LABEL.to_owned(), backup.to_owned())].into(),
+        restore: true,
+        ..pb::CreateVolumeRequest::default()
+    };
+    let request = pb::RequestBackupRequest {
+        request_id: request_id(),
+        request: Some(pb::BackupRequest {
+            action: pb::BackupAction::Restore.into(),
+            id: backup.parse::<SnapshotId>()?.to_vec(),
+            volume_id: client.create_volume(create).await?.into_inner().volume_id,
+        }),
+    };
+    let began = Instant::now();
+    while began.elapsed() < RUN_WAIT_MAX {
+        let response = client.request_backup(request.clone()).await?;
+        if let Some(result) = response.into_inner().result {
+            let is_done = result.outcome() == pb::BackupRunOutcome::Done;
+            ensure!(is_done, "a restore failed: {}", result.message);
+            return Ok(());
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    bail!("a restore timed out")
 }

@@ -161,9 +161,9 @@ impl Run {
     /// Records an absolute figure, which has no limit.
     fn record_total(&mut self, id: &'static str, title: &str, bytes: f64) {
         let mib = bytes / f64::from(1 << 20);
-        let mut total = row(self.gib, id, title, "MiB", mib, f64::MAX);
-        total.bar.clear();
-        self.rows.push(total);
+        let title = format!("{} GiB: {title}", self.gib);
+        println!("{title}: {mib:.2} MiB");
+        self.rows.push(report::figure_row(id, title, "MiB", mib));
     }
 
     /// Overwrites random blocks of the filled part. Returns their bytes.
