@@ -12,7 +12,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use ashlar_platform::level::LEVEL;
+use ashlar_platform::testing::skipped;
 use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, NbdClient, binary, wait_until};
+use serde_json::Value;
 
 const LIMIT: Duration = Duration::from_secs(90);
 const BLOCKS: u64 = 512;
@@ -145,8 +147,8 @@ fn write_on(
     last
 }
 
-#[test]
-fn every_process_is_replaced_under_io_and_then_nothing_goes_back() {
+/// A cluster of the old release, with a volume `v`.
+fn older_cluster() -> Cluster {
     let cluster = Cluster::up(ClusterSpec::default());
     for process in processes() {
         cluster.ok(&["dev", "kill", &process]);
@@ -169,6 +171,77 @@ fn every_process_is_replaced_under_io_and_then_nothing_goes_back() {
         (level(&cluster) == old_level()).then_some(())
     });
     cluster.volume("v", "64MiB", 3);
+    cluster
+}
+
+#[test]
+fn the_old_release_shares_its_repository_until_the_owner_upgrades_it() {
+    if old_binaries().is_none() {
+        return skipped("needs ASHLAR_OLD_PROGRAMS");
+    }
+    let cluster = older_cluster();
+    let url = format!("file://{}", cluster.scratch("repository").display());
+    let backup = |is_old: bool, line: &str| {
+        let mut command = match is_old {
+            true => older_program(&cluster, "ashlar"),
+            false => cluster.command(&binary("ashlar")),
+        };
+        command.args(["-o", "json", "--metadata", &cluster.metadata(), "backup"]);
+        command.args(line.split(' ')).args(["--repository", &url]);
+        let output = command.output().unwrap();
+        match output.status.success() {
+            true => Ok(serde_json::from_slice::<Value>(&output.stdout).unwrap_or_default()),
+            false => Err(String::from_utf8_lossy(&output.stderr).into_owned()),
+        }
+    };
+    let connect = |volume: &str| {
+        let export = Export::start(&cluster, volume);
+        (
+            NbdClient::connect_unix(export.socket(), volume).unwrap(),
+            export,
+        )
+    };
+    // Backup N adds a block of Ns at N MiB. The releases take turns.
+    let create = |number: u8, is_old: bool| {
+        let (mut client, export) = connect("v");
+        client
+            .write(u64::from(number) << 20, &[number; 4096])
+            .unwrap();
+        drop(client);
+        assert!(export.stop().success());
+        let created = backup(is_old, "create --volume v").unwrap();
+        created["id"].as_str().unwrap().to_owned()
+    };
+    let check = |id: &str, number: u8, is_old: bool| {
+        let volume = format!("copy-{number}-{is_old}");
+        backup(is_old, &format!("restore {id} --volume {volume}")).unwrap();
+        let (mut client, _export) = connect(&volume);
+        for mib in 1..=4 {
+            let expected = if mib <= number { mib } else { 0 };
+            assert!(client.read(u64::from(mib) << 20, 4096).unwrap() == [expected; 4096]);
+        }
+    };
+    let ids = [create(1, true), create(2, false), create(3, true)];
+    backup(false, &format!("delete {} --yes", ids[0])).unwrap();
+    for is_old in [false, true] {
+        backup(is_old, "gc --grace-hours 0").unwrap();
+        backup(is_old, "verify").unwrap();
+    }
+    check(&ids[1], 2, true);
+    backup(false, "upgrade --yes").unwrap();
+    let packed = create(4, false);
+    for line in ["gc --grace-hours 0", "create --volume v"] {
+        let refusal = backup(true, line).unwrap_err();
+        assert!(refusal.contains("format"), "{refusal}");
+    }
+    backup(false, "gc --grace-hours 0").unwrap();
+    check(&ids[2], 3, false);
+    check(&packed, 4, false);
+}
+
+#[test]
+fn every_process_is_replaced_under_io_and_then_nothing_goes_back() {
+    let cluster = older_cluster();
     // It stays behind until all the others are new.
     let export = Export::start_by(&cluster, "v", older_program(&cluster, "nbd-client"));
     let writer = Writer::start(&export, vec![0; BLOCKS as usize]);
