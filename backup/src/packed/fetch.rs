@@ -17,6 +17,7 @@ use super::pack::{self, Block, Entry};
 use super::{BATCH_BLOCKS, BLOCK, BlockNumber};
 use crate::error::Damage;
 use crate::repository::blocking;
+use crate::repository::storage::buffer;
 use crate::verify::Problem;
 use crate::{BackupError, Repository, Result};
 
@@ -200,18 +201,7 @@ impl<'a> Fetcher<'a> {
         };
         entries.retain(|entry| wanted.contains(&entry.number));
         if is_ranged {
-            let get = |range: Range<usize>| async move {
-                let _request = self.requests.acquire().await;
-                Ok::<_, BackupError>((
-                    range.start,
-                    storage.get_range(name, range, object.bytes).await?,
-                ))
-            };
-            parts = stream::iter(ranges(&entries))
-                .map(get)
-                .buffered(RANGES_IN_FLIGHT)
-                .try_collect()
-                .await?;
+            parts = self.download_ranges(object, ranges(&entries)).await?;
         }
         let cut = |entry: Entry| {
             let (start, part) =
@@ -221,6 +211,30 @@ impl<'a> Fetcher<'a> {
             (entry, stored)
         };
         Ok(entries.into_iter().map(cut).collect())
+    }
+
+    /// Returns each range's start and bytes. They share one buffer, because thousands of small ones
+    /// would stay in the heap.
+    async fn download_ranges(
+        &self,
+        object: &PackObject,
+        ranges: Vec<Range<usize>>,
+    ) -> Result<Vec<(usize, Bytes)>> {
+        let (storage, name) = (&self.repository.storage, &object.name());
+        let (mut all, mut places) = (buffer(ranges.iter().map(Range::len).sum()), Vec::new());
+        let get = |range: Range<usize>| async move {
+            let _request = self.requests.acquire().await;
+            let part = storage.get_range(name, range.clone(), object.bytes).await?;
+            Ok::<_, BackupError>((range.start, part))
+        };
+        let mut parts = stream::iter(ranges).map(get).buffered(RANGES_IN_FLIGHT);
+        while let Some((start, part)) = parts.try_next().await? {
+            places.push((start, all.len()..all.len() + part.len()));
+            all.extend_from_slice(&part);
+        }
+        let all = Bytes::from(all);
+        let places = places.into_iter();
+        Ok(places.map(|(start, at)| (start, all.slice(at))).collect())
     }
 }
 

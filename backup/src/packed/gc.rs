@@ -28,34 +28,43 @@ pub(crate) async fn sweep(sweep: &Sweep<'_>, folders: &Maps) -> Result<()> {
     let first = (folders.len() > FEW_FOLDERS)
         .then(|| Uuid::new_v4().as_fields().0 as usize % folders.len());
     let first = first.and_then(|index| folders.keys().nth(index).copied());
-    let mut outcome = Ok(());
-    for is_wrapped in [false, true]
-        .into_iter()
-        .take(1 + usize::from(first.is_some()))
-    {
-        let mut files = sweep.repository.storage.list(ROOT);
-        let (mut current, mut listing) = (None, Listing::default());
-        while sweep.has_time() {
-            let file = files.try_next().await?;
-            let folder = file
-                .as_ref()
-                .and_then(|file| Some(Folder::split(file.location.as_ref())?.0));
-            if file.is_some() && (folder.is_none() || (folder < first) != is_wrapped) {
-                continue;
-            }
-            if let Some(done) =
-                std::mem::replace(&mut current, folder).filter(|done| Some(*done) != folder)
-            {
-                match collect(sweep, done, folders, std::mem::take(&mut listing)).await {
-                    Err(error @ BackupError::GarbageUnknown { .. }) => outcome = Err(error),
-                    result => result?,
-                }
-            }
-            let Some(file) = file else { break };
-            listing.add(file);
-        }
+    let mut skipped = None;
+    sweep_part(sweep, folders, |folder| Some(folder) >= first, &mut skipped).await?;
+    if first.is_some() {
+        sweep_part(sweep, folders, |folder| Some(folder) < first, &mut skipped).await?;
     }
-    outcome
+    skipped.map_or(Ok(()), Err)
+}
+
+/// Collects the selected folders from one listing. A folder whose garbage is unknown is skipped.
+async fn sweep_part(
+    sweep: &Sweep<'_>,
+    folders: &Maps,
+    is_selected: impl Fn(Folder) -> bool,
+    skipped: &mut Option<BackupError>,
+) -> Result<()> {
+    let mut files = sweep.repository.storage.list(ROOT);
+    let (mut current, mut listing) = (None, Listing::default());
+    while sweep.has_time() {
+        let file = files.try_next().await?;
+        let folder = file
+            .as_ref()
+            .and_then(|file| Some(Folder::split(file.location.as_ref())?.0));
+        if file.is_some() && !folder.is_some_and(&is_selected) {
+            continue;
+        }
+        if let Some(done) =
+            std::mem::replace(&mut current, folder).filter(|done| Some(*done) != folder)
+        {
+            match collect(sweep, done, folders, std::mem::take(&mut listing)).await {
+                Err(error @ BackupError::GarbageUnknown { .. }) => *skipped = Some(error),
+                result => result?,
+            }
+        }
+        let Some(file) = file else { break };
+        listing.add(file);
+    }
+    Ok(())
 }
 
 async fn collect(
