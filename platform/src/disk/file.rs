@@ -350,14 +350,7 @@ impl DiskFile {
     /// Those of the system other than "not supported".
     pub fn discard(&self, offset: u64, length: u64) -> io::Result<()> {
         let result = if self.block_device {
-            let range = [offset, length];
-            // SAFETY: BLKDISCARD reads two u64 from the pointer, which is valid during the call.
-            let result = unsafe { libc::ioctl(self.file.as_raw_fd(), BLKDISCARD, range.as_ptr()) };
-            if result < 0 {
-                Err(io::Error::last_os_error())
-            } else {
-                Ok(())
-            }
+            discard_blocks(self.file.as_fd(), offset, length)
         } else {
             let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
             rustix::fs::fallocate(&self.file, mode, offset, length).map_err(io::Error::from)
@@ -395,6 +388,16 @@ fn reopen(file: &File, page_bytes: usize) -> io::Result<File> {
     // What is read of it was written through it: what is not there any more is read directly, not ahead.
     rustix::fs::fadvise(&cached, 0, None, Advice::Random)?;
     Ok(cached)
+}
+
+/// Discards a range of a block device, and waits for that.
+pub(crate) fn discard_blocks(device: BorrowedFd<'_>, offset: u64, length: u64) -> io::Result<()> {
+    let range = [offset, length];
+    // SAFETY: BLKDISCARD reads two u64 from the pointer, which is valid during the call.
+    match unsafe { libc::ioctl(device.as_raw_fd(), BLKDISCARD, range.as_ptr()) } {
+        0.. => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
 }
 
 /// Whether a failed discard only says that this disk has none (discards are advice).

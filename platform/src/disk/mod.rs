@@ -21,8 +21,8 @@ use smallvec::SmallVec;
 
 #[cfg(feature = "disk-faults")]
 pub(crate) use faults::DiskFaults;
-pub(crate) use file::discard_is_unsupported;
 pub use file::{DiskFile, DiskOpenError, OpenOptions};
+pub(crate) use file::{discard_blocks, discard_is_unsupported};
 pub use media::Media;
 pub use sequence::sequence;
 

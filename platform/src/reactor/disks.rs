@@ -24,6 +24,7 @@ use rustix::fs::FallocateFlags;
 use smallvec::SmallVec;
 
 use super::cached::CachedRanges;
+use super::discard_ioctl::DiscardIoctl;
 use super::offload::Rings;
 use crate::os::clock::{self, Time};
 
@@ -58,7 +59,7 @@ const BLOCK_URING_CMD_DISCARD: u32 = 0x1200;
 pub(super) struct Disk {
     pub file: DiskFile,
     /// The kernel has no discard by io_uring.
-    pub discard_by_fallocate: bool,
+    discards_by_ioctl: bool,
     /// What reads may find in the page cache.
     pub cached: CachedRanges,
     /// Where writes went there since the kernel was last told to write them out, and their bytes.
@@ -88,6 +89,8 @@ enum Work {
     Discard {
         length: u64,
     },
+    /// A discard that runs on a thread of its own.
+    DiscardIoctl(DiscardIoctl),
 }
 
 pub(super) struct Operation {
@@ -126,7 +129,7 @@ impl Disk {
             faults: crate::disk::DiskFaults::of(file.path()),
             deferred_until: Time(0),
             file,
-            discard_by_fallocate: false,
+            discards_by_ioctl: false,
             cached: CachedRanges::default(),
             unwritten: (0..0, 0),
         }
@@ -236,7 +239,12 @@ impl Operation {
     /// refuse it or, worse, quietly go through the page cache).
     pub fn new(
         disk: usize,
-        Disk { file, cached, .. }: &mut Disk,
+        Disk {
+            file,
+            cached,
+            discards_by_ioctl,
+            ..
+        }: &mut Disk,
         command: DiskCommand,
         pool: &BufferPool,
         may_buffer: bool,
@@ -286,6 +294,15 @@ impl Operation {
                     }
                 }
             },
+            DiskCommand::Discard { length, .. } if *discards_by_ioctl => {
+                match DiscardIoctl::start(file, offset, length) {
+                    Ok(ioctl) => Work::DiscardIoctl(ioctl),
+                    Err(error) => {
+                        let result = Err(error);
+                        return Err(DiskCompletion { token, result });
+                    }
+                }
+            }
             DiskCommand::Discard { length, .. } => Work::Discard { length },
             DiskCommand::Sync { .. } => Work::Sync,
         };
@@ -349,6 +366,7 @@ impl Operation {
                 .flags(types::FsyncFlags::DATASYNC)
                 .build(),
             Work::Discard { length } => discard_entry(disk, offset, *length),
+            Work::DiscardIoctl(ioctl) => ioctl.entry(),
         }
     }
 
@@ -367,18 +385,15 @@ impl Operation {
                 Some(libc::EINTR | libc::EAGAIN) if again && !matches!(self.work, Work::Sync) => {
                     return Next::Continue;
                 }
-                _ if matches!(self.work, Work::Discard { .. })
-                    && crate::disk::discard_is_unsupported(&error) =>
-                {
-                    if disk.file.is_block_device() && !disk.discard_by_fallocate {
-                        disk.discard_by_fallocate = true;
-                        return Next::Continue;
-                    }
-                    return self.finish(Err(io::ErrorKind::Unsupported.into()));
-                }
-                _ => return self.finish(Err(error)),
+                _ => return self.fail(error, disk),
             },
         };
+        if let Work::DiscardIoctl(ioctl) = &self.work {
+            return match ioctl.result() {
+                Ok(()) => self.finish(Ok(())),
+                Err(error) => self.fail(error, disk),
+            };
+        }
         if matches!(self.work, Work::Sync | Work::Discard { .. }) {
             return self.finish(Ok(()));
         }
@@ -400,6 +415,27 @@ impl Operation {
             return self.finish(Err(io::Error::new(kind, message)));
         }
         Next::Continue
+    }
+
+    /// Ends the operation, unless it is a discard that the ioctl may yet do.
+    fn fail(&mut self, error: io::Error, disk: &mut Disk) -> Next {
+        let is_unsupported = crate::disk::discard_is_unsupported(&error);
+        match self.work {
+            Work::Discard { length } if is_unsupported && disk.file.is_block_device() => {
+                disk.discards_by_ioctl = true;
+                match DiscardIoctl::start(&disk.file, self.offset, length) {
+                    Ok(ioctl) => {
+                        self.work = Work::DiscardIoctl(ioctl);
+                        Next::Continue
+                    }
+                    Err(error) => self.finish(Err(error)),
+                }
+            }
+            Work::Discard { .. } | Work::DiscardIoctl(_) if is_unsupported => {
+                self.finish(Err(io::ErrorKind::Unsupported.into()))
+            }
+            _ => self.finish(Err(error)),
+        }
     }
 
     fn finish(&mut self, result: io::Result<()>) -> Next {
@@ -464,7 +500,7 @@ fn fill_vectors(vectors: &mut Vec<libc::iovec>, data: &[Bytes], mut skip: usize)
 }
 
 fn discard_entry(disk: &Disk, offset: u64, length: u64) -> squeue::Entry {
-    if disk.file.is_block_device() && !disk.discard_by_fallocate {
+    if disk.file.is_block_device() {
         let mut command = [0; 16];
         command[..8].copy_from_slice(&length.to_ne_bytes());
         return opcode::UringCmd16::new(locked(disk), BLOCK_URING_CMD_DISCARD)

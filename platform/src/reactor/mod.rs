@@ -22,6 +22,7 @@ mod arming;
 mod cached;
 mod completions;
 mod connection;
+mod discard_ioctl;
 mod disks;
 mod input;
 mod offload;

@@ -2,5 +2,6 @@
 
 mod congestion;
 mod devices;
+mod discards;
 mod postgres;
 mod ublk;
