@@ -7,6 +7,7 @@ pub mod access;
 pub mod address;
 pub mod backup_request;
 pub mod class_schedule;
+pub mod crc;
 pub mod descriptor;
 pub mod disk_secret;
 pub mod floor;
@@ -21,6 +22,7 @@ pub mod replica_list;
 pub mod scrub;
 pub mod ticket;
 pub mod volume;
+pub mod weight;
 pub mod wire;
 
 /// Control-plane services generated from `proto/*.proto`.

@@ -315,6 +315,26 @@ fn every_reply_survives_a_round_trip() {
 }
 
 #[test]
+fn a_window_changes_only_its_byte_of_a_response() {
+    let mut head = BytesMut::new();
+    let window = Window::at_most(256 << 10);
+    for sent in every_reply()
+        .into_iter()
+        .map(reply)
+        .filter(Reply::has_window)
+    {
+        let data = encode_reply_head(&sent, &mut head).to_vec();
+        assert_eq!(Window::peek(&head), Window::UNLIMITED);
+        window.stamp(&mut head);
+        assert_eq!(hex(&head[6..8]), "0060");
+        let mut input = join(&[&[head.clone().freeze()], &data[..]].concat());
+        assert_eq!(Window::peek(&input).limit(), Some(256 << 10));
+        let decoded = decode(&mut input, Direction::Replies).unwrap();
+        assert_eq!(decoded, Some(Decoded::Reply(sent)));
+    }
+}
+
+#[test]
 fn every_status_survives_a_round_trip() {
     for number in 0..=u16::MAX {
         let Some(status) = Status::from_u16(number) else {

@@ -11,10 +11,9 @@ use super::fields::{Fields, put_cursor, put_range, put_version};
 use super::message::{BlockInfo, BlockState, MAX_DATA_BLOCKS, Payload, ReadReply, Restore};
 use crate::ids::{BLOCK_SIZE, BlockRange};
 
-/// The crc32c of a block's data (R8). By carry-less multiplication, where the processor has it: from some KiB on that is several times as fast as the
-/// instruction that heads and records are summed with.
+/// The crc32c of a block's data (R8).
 pub fn block_checksum(data: &[u8]) -> u32 {
-    crc_fast::crc32_iscsi(data)
+    crate::crc::of_block(data)
 }
 
 pub(super) fn block_state(f: &mut Fields<'_>) -> Result<BlockState, FrameError> {
@@ -26,9 +25,9 @@ pub(super) fn block_state(f: &mut Fields<'_>) -> Result<BlockState, FrameError> 
 pub(super) fn put_blocks(range: BlockRange, blocks: &[BlockInfo], out: &mut BytesMut) {
     put_range(out, range);
     for block in blocks {
-        out.put_u8(block.state as u8);
+        out.extend_from_slice(&[block.state as u8]);
         put_version(out, block.version);
-        out.put_u32_le(block.checksum);
+        out.extend_from_slice(&block.checksum.to_le_bytes());
     }
 }
 

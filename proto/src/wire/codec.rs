@@ -16,6 +16,7 @@ use super::message::{
     MAX_META, MAX_PAYLOAD, Reply, ReplyBody, Request, RequestBody, Status, payload_len,
 };
 use super::sharing::Forwarded;
+use crate::crc;
 use crate::ids::{BlockRange, Epoch, Incarnation, RequestId, VolumeId};
 
 /// Bytes of the fixed header.
@@ -90,7 +91,7 @@ impl Header {
         if magic != MAGIC {
             return Err(FrameError::Magic(magic));
         }
-        if crc32c::crc32c(&bytes[..HEADER_LEN - 4])
+        if crc::of_short(&bytes[..HEADER_LEN - 4])
             != Fields::new(&bytes[HEADER_LEN - 4..HEADER_LEN]).u32()?
         {
             return Err(FrameError::Checksum);
@@ -138,7 +139,7 @@ pub struct FrameLength {
 pub fn frame_length(input: &[u8]) -> Option<FrameLength> {
     let header = input.first_chunk::<HEADER_LEN>()?;
     let number = |at: usize| header[at..at + 4].try_into().ok().map(u32::from_le_bytes);
-    if number(0)? != MAGIC || number(HEADER_LEN - 4)? != crc32c::crc32c(&header[..HEADER_LEN - 4]) {
+    if number(0)? != MAGIC || number(HEADER_LEN - 4)? != crc::of_short(&header[..HEADER_LEN - 4]) {
         return None;
     }
     let (fields, data) = (number(48)? as usize, number(52)? as usize);
@@ -185,7 +186,7 @@ pub fn decode(input: &mut BytesMut, direction: Direction) -> Result<Option<Decod
         _ => frame.split_off(HEADER_LEN + header.meta_len).freeze(),
     };
     let meta = &frame[HEADER_LEN..];
-    if crc32c::crc32c(meta) != header.meta_crc {
+    if crc::of_short(meta) != header.meta_crc {
         return Err(FrameError::Checksum);
     }
     let decoded = match direction {
@@ -209,14 +210,16 @@ fn decode_request(header: &Header, meta: &[u8], payload: Bytes) -> Result<Reques
 }
 
 fn decode_reply(header: &Header, meta: &[u8], payload: Bytes) -> Result<Reply, FrameError> {
-    let result = if header.status == 0 {
+    // The high byte is the window.
+    let status = header.status & 0xff;
+    let result = if status == 0 {
         Ok(fields::parse_reply(header.kind, meta, payload)?)
     } else {
         if !meta.is_empty() || !payload.is_empty() {
             return Err(FrameError::Bounds("an error with a body"));
         }
-        let status = Status::from_u16(header.status)
-            .ok_or(FrameError::Unknown("status", u32::from(header.status)))?;
+        let status =
+            Status::from_u16(status).ok_or(FrameError::Unknown("status", u32::from(status)))?;
         Err(status)
     };
     Ok(Reply {
@@ -246,7 +249,7 @@ fn put_head(
     fields: impl FnOnce(&mut BytesMut),
 ) {
     out.clear();
-    out.put_bytes(0, HEADER_LEN);
+    out.extend_from_slice(&[0; HEADER_LEN]);
     fields(out);
     let meta_len = out.len() - HEADER_LEN;
     assert!(
@@ -257,7 +260,7 @@ fn put_head(
         payload_len <= MAX_PAYLOAD,
         "data of {payload_len} bytes: the caller must split it"
     );
-    let meta_crc = crc32c::crc32c(&out[HEADER_LEN..]);
+    let meta_crc = crc::of_short(&out[HEADER_LEN..]);
     {
         let mut h = &mut out[..HEADER_LEN];
         h.put_u32_le(MAGIC);
@@ -272,8 +275,13 @@ fn put_head(
         h.put_u32_le(payload_len as u32);
         h.put_u32_le(meta_crc);
     }
-    let crc = crc32c::crc32c(&out[..HEADER_LEN - 4]);
-    out[HEADER_LEN - 4..HEADER_LEN].copy_from_slice(&crc.to_le_bytes());
+    seal_header(out);
+}
+
+/// Sets the checksum of the header at the front of `head`.
+pub(super) fn seal_header(head: &mut [u8]) {
+    let sum = crc::of_short(&head[..HEADER_LEN - 4]);
+    head[HEADER_LEN - 4..HEADER_LEN].copy_from_slice(&sum.to_le_bytes());
 }
 
 /// Appends a request to `out` as header and fields in one buffer, then its data by reference.

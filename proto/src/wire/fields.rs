@@ -132,14 +132,18 @@ impl<'a> Fields<'a> {
 }
 
 pub(super) fn put_version(out: &mut BytesMut, version: Version) {
-    out.put_u64_le(version.epoch.0);
-    out.put_u64_le(version.sequence.0);
+    // Unlike `put_slice`, `extend_from_slice` is inlined.
+    out.extend_from_slice(&version.epoch.0.to_le_bytes());
+    out.extend_from_slice(&version.sequence.0.to_le_bytes());
 }
 
 pub(super) fn put_range(out: &mut BytesMut, range: BlockRange) {
-    out.put_u32_le(range.chunk.0);
-    out.put_u16_le(range.first);
-    out.put_u16_le(range.count);
+    let (chunk, first, count) = (
+        u64::from(range.chunk.0),
+        u64::from(range.first),
+        u64::from(range.count),
+    );
+    out.extend_from_slice(&(chunk | first << 32 | count << 48).to_le_bytes());
 }
 
 pub(super) fn put_cursor(out: &mut BytesMut, cursor: Cursor) {
@@ -229,8 +233,8 @@ pub(super) fn put_request(body: &RequestBody, out: &mut BytesMut) {
         }
         RequestBody::Read(read) | RequestBody::Verify(read) => {
             put_range(out, read.range);
-            out.put_u32_le(read.snapshot.0);
-            out.put_u8(u8::from(read.exact_layer));
+            out.extend_from_slice(&read.snapshot.0.to_le_bytes());
+            out.extend_from_slice(&[u8::from(read.exact_layer)]);
         }
         RequestBody::Restore(restore) => blocks::put_restore(restore, out),
         RequestBody::Seal(watermark) => put_version(out, *watermark),
@@ -280,11 +284,11 @@ fn put_write(write: &Write, out: &mut BytesMut) {
         "a checksum per block"
     );
     put_range(out, write.range);
-    out.put_u32_le(write.snapshot.0);
+    out.extend_from_slice(&write.snapshot.0.to_le_bytes());
     put_version(out, write.version);
-    out.put_u8(u8::from(write.durable));
+    out.extend_from_slice(&[u8::from(write.durable)]);
     for checksum in &write.checksums {
-        out.put_u32_le(*checksum);
+        out.extend_from_slice(&checksum.to_le_bytes());
     }
 }
 
@@ -449,10 +453,10 @@ pub(super) fn put_reply(body: &ReplyBody, out: &mut BytesMut) {
             put_version(out, fence.watermark);
             put_version(out, fence.highest);
         }
-        ReplyBody::Written(outcome) => out.put_u8(match outcome {
+        ReplyBody::Written(outcome) => out.extend_from_slice(&[match outcome {
             WriteOutcome::Applied => 0,
             WriteOutcome::Superseded => 1,
-        }),
+        }]),
         ReplyBody::Read(read) => blocks::put_blocks(read.range, &read.blocks, out),
         ReplyBody::Verified(verified) => {
             blocks::put_blocks(verified.range, &verified.blocks, out);

@@ -22,9 +22,11 @@ use crate::ticket::{Challenge, Delegation, Signature};
 /// Oldest version of the data protocol that this build speaks.
 pub const PROTOCOL_VERSION_MIN: u16 = 1;
 /// Newest version of the data protocol that this build speaks.
-pub const PROTOCOL_VERSION_MAX: u16 = 2;
+pub const PROTOCOL_VERSION_MAX: u16 = 3;
 /// First version of the data protocol with tickets.
 pub const PROTOCOL_VERSION_TICKETS: u16 = 2;
+/// First version of the data protocol whose responses carry a [`Window`](super::Window).
+pub const PROTOCOL_VERSION_WINDOWS: u16 = 3;
 /// Largest data part of a frame, in bytes (256 blocks).
 pub const MAX_PAYLOAD: usize = 1024 * 1024;
 /// Largest number of blocks in one read, write or trim with data. Trims may cover a whole chunk.

@@ -10,6 +10,7 @@ mod layer_list;
 mod message;
 mod sharing;
 mod tickets;
+mod window;
 
 pub use blocks::block_checksum;
 pub use codec::{
@@ -21,3 +22,4 @@ pub use sharing::{
     Action, Failure, Forward, Forwarded, Join, Piece, SHARER_BYTES_MAX, SHARER_BYTES_TAKEN,
     SHARER_REQUESTS_MAX, checksum,
 };
+pub use window::{Window, cost};

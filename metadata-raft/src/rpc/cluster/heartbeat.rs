@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use ashlar_platform::level;
-use ashlar_proto::ids::{ClientId, DiskId, NodeId};
+use ashlar_proto::ids::{ClientId, DiskId, NodeId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::weight::Weight;
 
 use super::nodes::{check_level, claim_node, storage_daemon_of};
 use crate::consensus::fault::Fault;
@@ -15,7 +16,7 @@ use crate::leader::liveness::data_paths::{self, Probe};
 use crate::leader::liveness::node_identity::is_registered;
 use crate::leader::liveness::replica_gc::{Answers, answer_number, garbage, volume_bytes};
 use crate::leader::ticket_issuer::trust;
-use crate::model::{Command, Operation, RequestKey};
+use crate::model::{Command, Operation, RequestKey, State};
 use crate::planner::evict;
 use crate::rpc::convert;
 use crate::workflows::scrub::{requested_scrubs, scrub_corrupt, scrub_rolled_back};
@@ -80,6 +81,7 @@ pub(crate) async fn heartbeat(
         tickets: None,
         sought_clients: cx.leader.client_search.sought(),
         probe: None,
+        weights: Vec::new(),
     };
     let mut gone = Vec::new();
     let mut rolled_back = BTreeSet::new();
@@ -140,6 +142,7 @@ pub(crate) async fn heartbeat(
                 let found = liveness.rollbacks.on(&state, id).into_iter();
                 rolled_back.extend(found.filter(|v| state.running_scrub(*v) == 0));
                 corrupt.extend(requested_scrubs(&state, id, &status.scrub_volumes));
+                response.weights.push(weights(&state, status));
                 let disk = liveness.layers_mut(id);
                 cut |= disk.hear(&state, status, id, &mut response);
             }
@@ -171,6 +174,22 @@ pub(crate) async fn heartbeat(
         cx.consensus.propose(command).await?;
     }
     Ok(response)
+}
+
+/// The weights that a disk's scheduler needs.
+fn weights(state: &State, status: &pb::DiskStatus) -> pb::DiskWeights {
+    let volumes = status.volumes.iter().filter_map(|id| {
+        let volume = state.volume(VolumeId::from_slice(id)?)?;
+        let weight = Weight::of_label(volume.labels.get(Weight::LABEL));
+        (weight != Weight::DEFAULT).then(|| pb::VolumeWeight {
+            volume_id: id.clone(),
+            weight: weight.get(),
+        })
+    });
+    pb::DiskWeights {
+        disk_id: status.disk_id.clone(),
+        volumes: volumes.collect(),
+    }
 }
 
 /// Records a daemon's probe results, and returns what it is to probe next.

@@ -3,10 +3,13 @@
 //! Invariant: an attached volume loses an in-sync replica only while all writes are flushed and
 //! held. This reserves a snapshot number (docs/internals/snapshots.md, S2) and never commits it.
 
+use std::collections::HashMap;
+
 use ashlar_platform::clock;
 use ashlar_proto::ids::{Epoch, SnapshotId};
 use ashlar_proto::placement::Placement;
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::weight::Weight;
 use tonic::Status;
 
 use super::replan::{Plan, commit_planned};
@@ -97,6 +100,7 @@ pub(crate) async fn set_volume_labels(
     request: pb::SetVolumeLabelsRequest,
 ) -> Result<pb::Volume, Fault> {
     let key = convert::request_key(&request.request_id)?;
+    check_weight(&request.set)?;
     let change = LabelVolume {
         volume: volume_id(&request.volume_id)?,
         remove: request.remove.into_iter().collect(),
@@ -105,6 +109,17 @@ pub(crate) async fn set_volume_labels(
     // Validate before the labels enter the log.
     change.check()?;
     propose_volume(cx, key, Operation::LabelVolume(change)).await
+}
+
+/// Rejects a malformed weight. The state machine cannot, because older members accept any label.
+pub(super) fn check_weight(labels: &HashMap<String, String>) -> Result<(), Status> {
+    match labels.get(Weight::LABEL).map(|text| text.parse::<Weight>()) {
+        Some(Err(why)) => Err(Status::invalid_argument(format!(
+            "label {}: {why}",
+            Weight::LABEL
+        ))),
+        Some(Ok(_)) | None => Ok(()),
+    }
 }
 
 /// Modifies the volume while its primary has flushed and holds its writes.
