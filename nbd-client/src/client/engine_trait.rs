@@ -1,6 +1,8 @@
 //! What a worker needs of a volume's engine: the session, or a stand-in for tests.
 
 use ashlar_platform::clock::Time;
+use ashlar_proto::ids::DiskId;
+use ashlar_proto::wire::Window;
 
 use crate::engine::{Session, SessionCommand, SessionEvent, SessionStats, Sharer};
 
@@ -8,6 +10,8 @@ use crate::engine::{Session, SessionCommand, SessionEvent, SessionStats, Sharer}
 pub trait VolumeEngine {
     /// Takes one event and appends what is to be done about it.
     fn step(&mut self, now: Time, event: SessionEvent, out: &mut Vec<SessionCommand>);
+    /// Takes the send window that a disk advises.
+    fn advise(&mut self, _disk: DiskId, _window: Window) {}
     /// When a tick is due.
     fn next_deadline(&self) -> Option<Time>;
     /// Whether more client requests may be given to it.
@@ -19,6 +23,10 @@ pub trait VolumeEngine {
 impl VolumeEngine for Session {
     fn step(&mut self, now: Time, event: SessionEvent, out: &mut Vec<SessionCommand>) {
         Self::step(self, now, event, out);
+    }
+
+    fn advise(&mut self, disk: DiskId, window: Window) {
+        Self::advise(self, disk, window);
     }
 
     fn next_deadline(&self) -> Option<Time> {
@@ -37,6 +45,10 @@ impl VolumeEngine for Session {
 impl VolumeEngine for Sharer {
     fn step(&mut self, now: Time, event: SessionEvent, out: &mut Vec<SessionCommand>) {
         Self::step(self, now, event, out);
+    }
+
+    fn advise(&mut self, disk: DiskId, window: Window) {
+        Self::advise(self, disk, window);
     }
 
     fn next_deadline(&self) -> Option<Time> {

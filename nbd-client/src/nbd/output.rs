@@ -3,7 +3,7 @@
 //! Invariant: the concatenation of the buffers is the byte stream; adjoining headers share a buffer, so
 //! that a batch of acknowledgements costs one buffer.
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 
 /// Room for headers that is allocated at once.
 const HEADER_ROOM: usize = 4096;
@@ -23,11 +23,12 @@ pub struct Output {
 
 impl Output {
     /// Appends a header's bytes.
+    #[inline]
     pub(super) fn header(&mut self, bytes: &[u8]) {
         if self.headers.capacity() - self.headers.len() < bytes.len() {
             self.headers.reserve(bytes.len().max(HEADER_ROOM));
         }
-        self.headers.put_slice(bytes);
+        self.headers.extend_from_slice(bytes);
         self.length += bytes.len();
     }
 

@@ -29,8 +29,9 @@ use std::time::Duration;
 use ashlar_platform::clock::Time;
 use ashlar_platform::identity::Tls;
 use ashlar_platform::reactor::{ConnId, ListenerId, Reactor};
-use ashlar_proto::ids::VolumeId;
+use ashlar_proto::ids::{DiskId, VolumeId};
 use ashlar_proto::volume::VolumeView;
+use ashlar_proto::wire::{Reply, Window};
 
 use self::close::{BEHIND, Release};
 use self::connection::{NbdConnection, Work};
@@ -177,6 +178,15 @@ impl Export {
             }
             _ => {}
         }
+        self.engine.step(now, event, &mut self.commands);
+    }
+
+    /// Passes a disk's response, and the window in it, to the engine.
+    pub fn on_response(&mut self, now: Time, disk: DiskId, reply: Reply, window: Window) {
+        if reply.has_window() {
+            self.engine.advise(disk, window);
+        }
+        let event = SessionEvent::Reply { disk, reply };
         self.engine.step(now, event, &mut self.commands);
     }
 

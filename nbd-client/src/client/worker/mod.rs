@@ -234,12 +234,12 @@ impl Worker {
             self.touch(at);
             return;
         }
-        while let Some((at, disk, reply)) =
+        while let Some((at, disk, reply, window)) =
             self.links
                 .next_reply(now, &mut self.reactor, conn, &self.by_volume)
         {
             if let Some(export) = &mut self.exports[at] {
-                export.step(now, SessionEvent::Reply { disk, reply });
+                export.on_response(now, disk, reply, window);
                 self.touch(at);
             }
         }

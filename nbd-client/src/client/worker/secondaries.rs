@@ -371,7 +371,8 @@ impl Worker {
             return Err(Status::WrongTarget);
         }
         let versions = (hello.version_min, hello.version_max);
-        if !(versions.0..=versions.1).contains(&PROTOCOL_VERSION_MAX) {
+        let version = hello.version_max.min(PROTOCOL_VERSION_MAX);
+        if version < hello.version_min.max(wire::PROTOCOL_VERSION_TICKETS) {
             return Err(Status::Version);
         }
         let challenge = Challenge {
@@ -387,7 +388,7 @@ impl Worker {
             secondary.state = State::Greeted(hello.client, greeting, now);
         }
         Ok(ReplyBody::Hello(HelloReply {
-            version: PROTOCOL_VERSION_MAX,
+            version,
             disk: hello.disk,
             challenge: Some(challenge),
         }))

@@ -56,6 +56,10 @@ impl VersionWindow {
         if version < *oldest {
             return None;
         }
+        // Most writes complete in order.
+        if version == *oldest {
+            return Some(0);
+        }
         self.entries.binary_search_by_key(&version, |e| e.0).ok()
     }
 

@@ -10,8 +10,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use ashlar_platform::clock::Time;
+use ashlar_proto::wire::Window;
 
-use super::requests::RequestTable;
+use super::requests::{Outstanding, RequestTable};
 use super::send_window::SendWindow;
 use crate::engine::common::Key;
 use crate::engine::timeouts::{
@@ -84,6 +85,14 @@ impl Connection {
         self.window.is_full()
     }
 
+    pub fn advise(&mut self, window: Window) {
+        self.window.advise(window);
+    }
+
+    pub fn part_bytes(&self) -> Option<u64> {
+        self.window.part_bytes()
+    }
+
     /// Starts a connection attempt if one is due, and returns whether it did.
     pub fn try_connect(&mut self, now: Time) -> bool {
         let is_due = matches!(self.link, Link::Down { retry_at } if now >= retry_at);
@@ -138,9 +147,9 @@ impl Connection {
     }
 
     #[inline]
-    pub fn on_response(&mut self, now: Time, bytes: u32, requests: &RequestTable) {
+    pub fn on_response(&mut self, now: Time, request: &Outstanding, requests: &RequestTable) {
         self.last_activity = now;
-        self.window.completed(now, bytes);
+        self.window.completed(now, request.bytes, request.sent);
         self.drop_completed(requests);
     }
 

@@ -12,7 +12,7 @@ use std::ops::Range;
 use ashlar_platform::clock::Time;
 use ashlar_proto::ids::{DiskId, Epoch, Incarnation, ReplicaState, Version};
 use ashlar_proto::volume::VolumeView;
-use ashlar_proto::wire::{FenceReply, Reply, Request, RequestBody};
+use ashlar_proto::wire::{FenceReply, Reply, Request, RequestBody, Window};
 use smallvec::SmallVec;
 
 use super::connection::{Link, Liveness};
@@ -45,6 +45,8 @@ pub struct ReplicaSet {
     requests: RequestTable,
     /// Peers whose send window is full.
     congested: PeerSet,
+    /// Peers that have advised a window.
+    contended: PeerSet,
     extended_at: Option<Epoch>,
 }
 
@@ -55,6 +57,7 @@ impl ReplicaSet {
             groups: Vec::new(),
             requests: RequestTable::new(session_number),
             congested: PeerSet::EMPTY,
+            contended: PeerSet::EMPTY,
             extended_at: None,
         }
     }
@@ -147,6 +150,15 @@ impl ReplicaSet {
 
     pub fn is_congested(&self) -> bool {
         !self.congested.is_empty()
+    }
+
+    /// The size of the parts in which requests are sent, if a disk is contended.
+    #[inline]
+    pub fn part_bytes(&self) -> Option<u64> {
+        let contended = self.contended.iter();
+        contended
+            .filter_map(|p| self.peer(p).connection.part_bytes())
+            .min()
     }
 
     pub fn is_recovering(&self) -> bool {
@@ -257,6 +269,7 @@ impl ReplicaSet {
 
     /// Removes all groups and peers. The peers must be disconnected.
     pub fn clear(&mut self) {
+        self.contended = PeerSet::EMPTY;
         self.peers.clear();
         self.groups.clear();
     }
@@ -351,6 +364,7 @@ impl ReplicaSet {
             return None;
         }
         self.congested.remove(peer);
+        self.contended.remove(peer);
         let queued = self.peer_mut(peer).on_closed(now);
         let purposes = queued.filter_map(|key| self.requests.abort(key));
         Some(Aborted(purposes.map(|purpose| (peer, purpose)).collect()))
@@ -506,6 +520,26 @@ impl ReplicaSet {
         }
     }
 
+    /// Takes the window from a response that is about to be handled.
+    #[inline]
+    pub fn advise(&mut self, disk: DiskId, window: Window) {
+        if window == Window::UNLIMITED && self.contended.is_empty() {
+            return;
+        }
+        let Some(peer) = self
+            .find(disk)
+            .filter(|p| !self.peer(*p).connection.is_down())
+        else {
+            return;
+        };
+        self.peer_mut(peer).connection.advise(window);
+        if window == Window::UNLIMITED {
+            self.contended.remove(peer);
+        } else {
+            self.contended.insert(peer);
+        }
+    }
+
     /// Matches a response to its request; `None` if that is not outstanding.
     #[inline]
     pub fn on_response(
@@ -518,7 +552,7 @@ impl ReplicaSet {
         let request = self.requests.complete(id, reply.id)?;
         let peer = &mut self.peers[usize::from(id)];
         peer.connection
-            .on_response(cx.now(), request.bytes, &self.requests);
+            .on_response(cx.now(), &request, &self.requests);
         peer.on_response(cx, &request, reply);
         self.update_congested(id);
         Some((id, request.purpose))

@@ -31,11 +31,14 @@ use std::cell::Cell;
 
 use ashlar_platform::clock::Time;
 use ashlar_platform::invariant;
-use ashlar_proto::ids::VolumeId;
+use ashlar_proto::ids::{DiskId, VolumeId};
+use ashlar_proto::wire::Window;
 
 use super::api::{SessionCommand, SessionConfig, SessionEvent, SessionStats, StopReason};
 use super::common::{Context, Phase, Role};
-use super::io::{ClientOps, FlushTracker, ReadLease, ReadTracker, StatusTracker, WriteTracker};
+use super::io::{
+    ClientOps, FlushTracker, PartQueue, ReadLease, ReadTracker, StatusTracker, WriteTracker,
+};
 use super::membership::{FloorRaiser, Opener, Reconfiguration, SnapshotSwitch};
 use super::repair::{Rebuilder, Reconciler, Scrubber, power_loss};
 use super::replicas::ReplicaSet;
@@ -89,6 +92,7 @@ pub struct Session {
     replicas: ReplicaSet,
 
     ops: ClientOps,
+    parts: PartQueue,
     writes: WriteTracker,
     flushes: FlushTracker,
     reads: ReadTracker,
@@ -114,6 +118,7 @@ impl Session {
         Self {
             replicas: ReplicaSet::new(config.session_number),
             ops: ClientOps::default(),
+            parts: PartQueue::default(),
             writes: WriteTracker::default(),
             flushes: FlushTracker::new(config.untold_loss),
             reads: ReadTracker::default(),
@@ -143,7 +148,14 @@ impl Session {
             self.on_writes_settled();
         }
         let mut rounds = 0;
-        while self.cx.phase() != Phase::Stopped && rounds < POLL_ROUNDS_MAX && self.cx.take_wake() {
+        while self.cx.phase() != Phase::Stopped && rounds < POLL_ROUNDS_MAX {
+            // A poll may queue parts or open a window, and a part may complete a request.
+            if !self.parts.is_empty() {
+                self.send_parts();
+            }
+            if !self.cx.take_wake() {
+                break;
+            }
             rounds += 1;
             self.poll();
         }
@@ -155,6 +167,12 @@ impl Session {
         #[cfg(debug_assertions)]
         self.check_invariants();
         self.cx.end_step(out);
+    }
+
+    /// Takes the window in a disk's response to a read, write or trim. The response must be the
+    /// next event.
+    pub fn advise(&mut self, disk: DiskId, window: Window) {
+        self.replicas.advise(disk, window);
     }
 
     /// When [`SessionEvent::Tick`] is due. An idle session needs no timer and returns `None`.

@@ -8,7 +8,7 @@ use super::{Session, read_deps, write_deps};
 use crate::engine::api::{ClientOp, ClientRequest};
 use crate::engine::common::blocks::{slice_payload, split};
 use crate::engine::common::{Key, PeerId, Phase};
-use crate::engine::io::{FlushWaiter, WriteFault, WriteOwner};
+use crate::engine::io::{FlushWaiter, Part, WriteFault, WriteOwner, is_larger};
 use crate::engine::replicas::WriteTag;
 
 static ZEROES: [u8; BLOCK_SIZE] = [0; BLOCK_SIZE];
@@ -27,7 +27,7 @@ impl Session {
         }
     }
 
-    pub(super) fn dispatch(&mut self, ClientRequest { tag, op }: ClientRequest) {
+    pub(super) fn dispatch(&mut self, ClientRequest { tag, mut op }: ClientRequest) {
         if matches!(op, ClientOp::Flush | ClientOp::Persist) {
             let is_user = matches!(op, ClientOp::Flush);
             let (versions, waiter) = (self.writes.versions(), FlushWaiter { tag, is_user });
@@ -38,11 +38,38 @@ impl Session {
         let Some(key) = self.ops.begin(&mut self.cx, tag, &op) else {
             return;
         };
+        if let ClientOp::Write { fua, .. } = &mut op {
+            let expects_flush = self.flushes.predict_flush() && self.writes.is_empty();
+            *fua |= expects_flush;
+        }
+        let is_large = (self.replicas.part_bytes()).is_some_and(|size| is_larger(&op, size));
+        if is_large || !self.parts.is_empty() {
+            return self.parts.push(key, op);
+        }
+        self.start(key, op);
+        self.ops.complete_part(&mut self.cx, key, None);
+    }
+
+    /// Starts the parts for which the send windows have room.
+    pub(super) fn send_parts(&mut self) {
+        while !self.replicas.is_congested()
+            && let Some(Part { key, op, is_last }) = self.parts.pop(self.replicas.part_bytes())
+        {
+            self.start(key, op);
+            if is_last {
+                self.ops.complete_part(&mut self.cx, key, None);
+            }
+        }
+    }
+
+    /// Starts a request, or a part of one.
+    #[inline]
+    fn start(&mut self, key: Key, op: ClientOp) {
         match op {
             ClientOp::Read { offset, length } => {
                 self.reads.begin(read_deps!(self), key, offset, length)
             }
-            ClientOp::Write { offset, data, fua } => self.write(key, offset, &data, fua),
+            ClientOp::Write { offset, data, fua } => self.write(key, offset, data, fua),
             ClientOp::Trim {
                 offset,
                 length,
@@ -56,17 +83,17 @@ impl Session {
             ClientOp::BlockStatus { .. } => self.status.begin(read_deps!(self), key),
             ClientOp::Flush | ClientOp::Persist => {}
         }
-        self.ops.complete_part(&mut self.cx, key, None);
     }
 
-    fn write(&mut self, op: Key, offset: u64, data: &Payload, fua: bool) {
-        let end = offset + payload_len(data) as u64;
+    fn write(&mut self, op: Key, offset: u64, mut data: Payload, durable: bool) {
+        let end = offset + payload_len(&data) as u64;
         self.cx.stats.written_bytes += end - offset;
-        let expects_flush = self.flushes.predict_flush() && self.writes.is_empty();
-        let durable = fua || expects_flush;
         for piece in split(offset, end, MAX_PAYLOAD as u64) {
             let from = (piece.offset - offset) as usize;
-            let part = slice_payload(data, from, piece.length as usize);
+            let part = match piece.length == end - offset {
+                true => std::mem::take(&mut data),
+                false => slice_payload(&data, from, piece.length as usize),
+            };
             self.ops.add_part(op);
             if piece.is_aligned {
                 let owner = WriteOwner::Op(op);

@@ -179,7 +179,8 @@ impl Connection {
         offset: u64,
         segments: ReadSegments,
     ) {
-        if style == ReplyStyle::Structured {
+        let is_plain = matches!(&segments[..], [ReadSegment::Data(data)] if !data.is_empty());
+        if style == ReplyStyle::Structured && !is_plain {
             replies::read_part(&mut self.output, cookie, offset, segments, true);
         } else {
             replies::read_whole(&mut self.output, style, cookie, offset, segments);

@@ -38,7 +38,7 @@ use ashlar_proto::ids::{ClientId, ClusterId, DiskId, Epoch, Incarnation, Request
 use ashlar_proto::ticket::{Challenge, Signer};
 use ashlar_proto::wire::{
     self, Decoded, Direction, Hello, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN, Reply, ReplyBody,
-    Request, RequestBody,
+    Request, RequestBody, Window,
 };
 use bytes::{Bytes, BytesMut};
 use rustc_hash::FxHashMap;
@@ -459,7 +459,7 @@ impl Links {
         reactor: &mut Reactor,
         conn: ConnId,
         users: &FxHashMap<VolumeId, usize>,
-    ) -> Option<(usize, DiskId, Reply)> {
+    ) -> Option<(usize, DiskId, Reply, Window)> {
         let disk = self.disk_of(conn)?;
         loop {
             let input = reactor.input(conn);
@@ -469,7 +469,7 @@ impl Links {
                 reactor.reserve(conn, length.total);
                 return None;
             }
-            let available = input.len();
+            let (available, window) = (input.len(), Window::peek(input));
             let reply = match wire::decode(input, Direction::Replies) {
                 Ok(Some(Decoded::Reply(reply))) => reply,
                 Ok(Some(Decoded::Request(_)) | None) => return None,
@@ -494,7 +494,7 @@ impl Links {
             if let Some(&user) = users.get(&reply.volume)
                 && link.users.contains(&user)
             {
-                return Some((user, disk, reply));
+                return Some((user, disk, reply, window));
             }
         }
     }

@@ -1,5 +1,7 @@
 //! Congested links: the send window bounds the queue, and progress postpones timeouts.
 
+use ashlar_proto::wire::Window;
+
 use crate::engine::tests::harness::world::{MS, World};
 use crate::engine::tests::scenarios::{ms, write_done};
 use crate::engine::*;
@@ -119,4 +121,49 @@ fn writes_that_wait_for_an_exclusion_leave_the_window_open() {
     w.run_for(ms(2_000));
     assert_eq!(w.clients[c].answers.get(&write), None);
     assert!(w.clients[c].session.accepting());
+}
+
+fn advise(w: &mut World, client: usize, window: Window) {
+    for disk in &w.disks {
+        w.clients[client].session.advise(disk.id, window);
+    }
+}
+
+#[test]
+fn an_advised_window_splits_requests_and_keeps_their_order() {
+    let mut w = World::new(35, 3, 1, 2);
+    let c = w.open(|_| {});
+    advise(&mut w, c, Window::at_most(128 << 10));
+    let sent = w.clients[c].sent;
+    let large = w.write(c, 1, MIB_SECTORS, false);
+    assert!(w.clients[c].sent - sent <= 3 * 4, "only the first parts");
+    assert!(!w.clients[c].session.accepting());
+    w.run_until("admission", |w| w.clients[c].session.accepting());
+    let small = w.write(c, MIB_SECTORS - 8, 16, false);
+    assert_eq!((w.answer(c, large), w.answer(c, small)), (DONE, DONE));
+    assert!(w.clients[c].sent - sent >= 3 * 17);
+    let read = w.read(c, 0, MIB_SECTORS + 16);
+    assert!(w.answer(c, read).is_ok());
+    w.oracle.check_linearizable().unwrap();
+
+    advise(&mut w, c, Window::UNLIMITED);
+    let sent = w.clients[c].sent;
+    w.write(c, 0, MIB_SECTORS, false);
+    assert_eq!(w.clients[c].sent - sent, 3);
+}
+
+#[test]
+fn the_parts_of_a_write_outlive_a_replica() {
+    for seed in 0..8 {
+        let mut w = World::new(seed, 3, 1, 2);
+        let c = w.open(|_| {});
+        advise(&mut w, c, Window::at_most(128 << 10));
+        let write = w.write(c, 0, 2 * MIB_SECTORS, seed % 2 == 0);
+        w.run_for(ms(seed / 2));
+        w.crash_disk(1, 3_600_000);
+        assert_eq!(w.answer(c, write), DONE);
+        let read = w.read(c, 0, 2 * MIB_SECTORS);
+        assert!(w.answer(c, read).is_ok());
+        w.oracle.check_linearizable().unwrap();
+    }
 }
