@@ -4,6 +4,7 @@
 # than running. It needs bash, since dash drops variables such as CARGO_BIN_EXE_csi-driver.
 [ -n "${CARGO_PRIMARY_PACKAGE:-}" ] || exec "$@"
 case " $* " in
+*" --crate-name contention "*) exec "$@" -Copt-level=1 ;;
 *" --crate-name store "* | *" --crate-name model_clauses "* | *" --crate-name ashlar_model "*) exec "$@" ;;
 *" --crate-name nbd_client "*" --test "*) exec "$@" -Copt-level=1 ;;
 *" --test "* | *" --crate-type bin "*) exec "$@" -Copt-level=0 ;;

@@ -26,6 +26,13 @@ pub const REFUSED: Metric = Metric::counter(
     &["disk", "path", "reason"],
     "Requests refused, by reason: fenced, incarnation, busy or other",
 );
+/// Client requests that waited in the scheduler.
+pub const DELAYED: Metric = Metric::counter(
+    "ashlar_disk_delayed_requests_total",
+    Unit::Count,
+    DISK,
+    "Client requests that waited for their volume's share of the disk",
+);
 /// Tickets.
 pub const TICKETS: Metric = Metric::counter(
     "ashlar_disk_tickets_total",
@@ -243,6 +250,7 @@ pub const ALL: &[Metric] = &[
     DISKS,
     REGISTERED,
     REFUSED,
+    DELAYED,
     TICKETS,
     TICKETS_REFUSED,
     READS,

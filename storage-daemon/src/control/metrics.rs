@@ -55,6 +55,7 @@ fn collect_disk(report: &DiskReport, scrape: &Scrape) {
     set(&metrics::WRITTEN_BYTES, counters.write_bytes.into());
     set(&metrics::TRIMS, counters.trims.into());
     set(&metrics::FLUSHES, counters.flushes.into());
+    set(&metrics::DELAYED, counters.delayed.into());
     set(&metrics::REPAIRS, counters.repairs.into());
     set(&metrics::VERIFIED_BYTES, counters.verify_bytes.into());
     set(&metrics::RESTORES, counters.restores.into());
@@ -160,6 +161,7 @@ mod tests {
                     bad_blocks: 312,
                     pull_blocks: 313,
                     tickets: 316,
+                    delayed: 317,
                     tickets_refused: [321, 322, 323, 324, 325, 326, 327, 328, 329],
                     ..EngineCounters::default()
                 },
@@ -214,6 +216,7 @@ mod tests {
             ("bad_blocks_found_total", 312),
             ("pulled_blocks_total", 313),
             ("tickets_total", 316),
+            ("delayed_requests_total", 317),
             ("connections", 401),
             ("failed", 0),
         ] {

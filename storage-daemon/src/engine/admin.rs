@@ -91,6 +91,11 @@ impl<S: ChunkStore> DiskEngine<S> {
                 let reply = AdminReply::Trusting;
                 out.push(EngineCommand::Admin { tag, reply });
             }
+            AdminRequest::SetWeights(weights) => {
+                self.scheduler.set_weights(weights);
+                let reply = AdminReply::Weighted;
+                out.push(EngineCommand::Admin { tag, reply });
+            }
             AdminRequest::Stop => {
                 if matches!(self.life, Life::Opening | Life::Serving) {
                     self.life = Life::Stopping(false);

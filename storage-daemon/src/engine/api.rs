@@ -1,13 +1,14 @@
 //! What happens to the engine of one disk, and what it wants done: the interface to the thread (or the
 //! simulator) around it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ashlar_platform::disk::{DiskCommand, DiskCompletion};
 use ashlar_proto::ids::{ClientId, Epoch, VolumeId};
 use ashlar_proto::layers::LayerList;
-use ashlar_proto::wire::{PullProgress, Reply, Request, Status};
+use ashlar_proto::weight::Weight;
+use ashlar_proto::wire::{PullProgress, Reply, Request, Status, Window};
 
 use super::ticket_check::Trust;
 use crate::engine::EngineCounters;
@@ -89,6 +90,8 @@ pub enum EngineCommand {
         conn: ConnectionId,
         /// What.
         reply: Reply,
+        /// The send window to put into its header.
+        window: Window,
     },
     /// Close a connection after the replies queued so far. `ConnClosed` must follow.
     Close {
@@ -205,6 +208,8 @@ pub enum AdminRequest {
     },
     /// What the metadata cluster says of tickets from now on.
     Trust(Trust),
+    /// Replace the volumes' weights. A volume that is not listed has the default.
+    SetWeights(BTreeMap<VolumeId, Weight>),
     /// Refuse new requests, finish the others, make everything durable.
     Stop,
 }
@@ -230,6 +235,8 @@ pub enum AdminReply {
     Space(SpacePart),
     /// To Trust.
     Trusting,
+    /// To SetWeights.
+    Weighted,
     /// To Stop, at once; `Stopped` follows.
     Stopping,
     /// Refused.

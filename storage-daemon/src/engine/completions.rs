@@ -2,9 +2,10 @@
 
 use ashlar_platform::clock::Time;
 use ashlar_proto::ids::{Epoch, VolumeId};
-use ashlar_proto::wire::{FenceReply, ReadReply, ReplyBody, Status, Verified};
+use ashlar_proto::wire::{FenceReply, ReadReply, ReplyBody, Status, Verified, Window};
 
 use super::fencing::Tickets;
+use super::scheduling::has_last_copy;
 use super::{
     AdminReply, ChunkStore, ClientRequest, DiskEngine, EngineCommand, EngineStatus, Life, Replica,
     Stage, Work, body_of,
@@ -52,10 +53,10 @@ impl<S: ChunkStore> DiskEngine<S> {
                 number,
                 token,
                 admitted,
-                transfer,
+                permit,
             } => {
-                if let Some(weight) = transfer {
-                    self.transfers.ended(now, weight);
+                if let Some(permit) = permit {
+                    self.scheduler.finish(now, permit);
                 }
                 if let Some(epoch) = admitted {
                     self.finish(now, volume, epoch, out);
@@ -176,6 +177,7 @@ impl<S: ChunkStore> DiskEngine<S> {
             fence: info.fence,
             rebuild_epoch: info.rebuild_epoch,
             suspect: info.suspect,
+            has_last_copy: has_last_copy(info),
             dropping: false,
         };
         self.replicas.insert(info.volume, replica);
@@ -193,16 +195,16 @@ impl<S: ChunkStore> DiskEngine<S> {
     fn on_client_result(
         &mut self,
         now: Time,
-        client: ClientRequest,
+        mut client: ClientRequest,
         result: Result<StoreReply, StoreError>,
         out: &mut Vec<EngineCommand>,
     ) {
         let (conn, id, volume, epoch) = (client.conn, client.id, client.volume, client.epoch);
-        let verification = matches!(client.stage, Stage::Verify);
-        let transfer = match client.stage {
-            Stage::Transfer(weight) => Some(weight),
-            _ => None,
-        };
+        let mut window = Window::UNLIMITED;
+        if let Some(permit) = client.permit.take() {
+            window = self.scheduler.window(now, &permit);
+            self.scheduler.finish(now, permit);
+        }
         let answer = match self.conclude(now, client, result, out) {
             None => return,
             Some((client, answer)) => {
@@ -211,13 +213,7 @@ impl<S: ChunkStore> DiskEngine<S> {
             }
         };
         // The reply first: it is in the connection before anything that a released fence answers.
-        self.reply(conn, id, volume, answer, out);
-        if verification {
-            self.verified(now);
-        }
-        if let Some(weight) = transfer {
-            self.transfers.read_ended(now, weight);
-        }
+        self.reply_with((conn, id, volume), answer, window, out);
         self.finish(now, volume, epoch, out);
         if !self.replicas.contains_key(&volume) {
             self.fencing.forget_if_idle(volume);
@@ -239,7 +235,7 @@ impl<S: ChunkStore> DiskEngine<S> {
             Err(error) => return Some((client, Err(status_of(&error)))),
         };
         match client.stage {
-            Stage::Plain | Stage::Transfer(_) => {
+            Stage::Plain => {
                 let answer = body_of(reply).ok_or(Status::Invalid);
                 Some((client, answer))
             }

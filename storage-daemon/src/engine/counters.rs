@@ -44,6 +44,8 @@ pub struct EngineCounters {
     pub refused_other: u64,
     /// Connections that were closed because they broke the protocol.
     pub connections_refused: u64,
+    /// Client requests that waited in the scheduler.
+    pub delayed: u64,
     /// Fences that had to wait for requests of a lower epoch.
     pub fences_waited: u64,
     /// Bad blocks that the store reported.
@@ -92,11 +94,6 @@ impl EngineCounters {
             | RequestBody::Forward(_)
             | RequestBody::Confirm(_) => {}
         }
-    }
-
-    /// An activity counter that excludes scrubs.
-    pub fn used(&self) -> u64 {
-        self.reads + self.writes + self.trims + self.flushes + self.pull_blocks
     }
 
     /// Counts a refusal.

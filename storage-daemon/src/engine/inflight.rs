@@ -46,6 +46,13 @@ impl<T> InflightTable<T> {
         u64::from(slot.generation) << 32 | u64::from(index)
     }
 
+    /// The entry of a tag.
+    pub fn get_mut(&mut self, tag: u64) -> Option<&mut T> {
+        let slot = self.slots.get_mut((tag & u64::from(u32::MAX)) as usize)?;
+        let is_current = u64::from(slot.generation) == tag >> 32;
+        slot.value.as_mut().filter(|_| is_current)
+    }
+
     /// Takes an entry out.
     pub fn remove(&mut self, tag: u64) -> Option<T> {
         let slot = self.slots.get_mut((tag & u64::from(u32::MAX)) as usize)?;

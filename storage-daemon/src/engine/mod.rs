@@ -20,16 +20,18 @@ mod inflight;
 pub mod invariants;
 mod rebuild;
 mod requests;
+mod scheduler;
+mod scheduling;
 #[cfg(test)]
 mod tests;
 mod ticket_check;
-mod verify;
 
 use std::collections::BTreeMap;
 
 use ashlar_platform::clock::Time;
+use ashlar_platform::disk::IoToken;
 use ashlar_proto::ids::{Epoch, GroupIndex, Incarnation, RequestId, VolumeId};
-use ashlar_proto::wire::{Fence, MAX_DATA_BLOCKS, Reply, ReplyBody, Status};
+use ashlar_proto::wire::{Fence, MAX_DATA_BLOCKS, Reply, ReplyBody, Status, Window};
 use rustc_hash::FxHashMap;
 
 pub use self::api::{
@@ -42,14 +44,14 @@ use self::fencing::Fencing;
 use self::inflight::InflightTable;
 use self::rebuild::PullSlot;
 pub use self::rebuild::pull::PullFailure;
-use self::rebuild::scheduler::TransferScheduler;
 use self::rebuild::scrub_requests::ScrubRequests;
+use self::scheduler::{Permit, Scheduler};
+use self::scheduling::Waiting;
 use self::ticket_check::{ConnectionGrants, TicketCheck};
 pub use self::ticket_check::{TicketFault, TicketPolicy, Trust};
-use self::verify::Verifications;
 use crate::store::{
-    DiskSpace, LayerProgress, StoreCommand, StoreEvent, StoreIdentity, StoreReply, StoreRequest,
-    StoreStats,
+    DiskSpace, Job, LayerProgress, Pressure, StoreCommand, StoreEvent, StoreIdentity, StoreReply,
+    StoreRequest, StoreStats,
 };
 
 /// Requests under way on one disk; more are answered `Busy`.
@@ -89,6 +91,16 @@ pub trait ChunkStore {
     }
     /// See `Store::reclaim_space`.
     fn reclaim_space(&mut self) {}
+    /// See `Store::job_of`.
+    fn job_of(&self, _token: IoToken) -> Option<Job> {
+        None
+    }
+    /// See `Store::pressure`.
+    fn pressure(&mut self) -> Pressure {
+        Pressure::default()
+    }
+    /// See `Store::request_sync`.
+    fn request_sync(&mut self) {}
 }
 
 /// Where an engine is in its life. Opening -> Serving -> Stopping -> Stopped; any -> Failed.
@@ -105,6 +117,10 @@ enum Life {
 #[derive(Default)]
 struct Connection {
     greeted: bool,
+    /// The peer understands windows in responses.
+    takes_windows: bool,
+    /// The peer has sent a fence, as every client does and no rebuild target.
+    has_fenced: bool,
     /// Told to be closed: what still arrives is ignored.
     closing: bool,
     paused: bool,
@@ -121,6 +137,8 @@ struct Replica {
     fence: Epoch,
     rebuild_epoch: Epoch,
     suspect: bool,
+    /// A group of the volume has a single in-sync replica.
+    has_last_copy: bool,
     /// Being dropped: answers like an unknown volume.
     dropping: bool,
 }
@@ -135,6 +153,8 @@ struct ClientRequest {
     admitted: bool,
     bytes: usize,
     stage: Stage,
+    /// Set once the scheduler has started it.
+    permit: Option<Permit>,
 }
 
 /// What the next answer for a client's request means.
@@ -145,8 +165,6 @@ enum Stage {
     Plain,
     /// Likewise, without the data.
     Verify,
-    /// Plain, and gives way to clients; with its weight.
-    Transfer(usize),
     /// A durable flush; the replica was `suspect` when it arrived.
     Flush,
     /// The flush is done, the suspicion is being cleared.
@@ -178,8 +196,7 @@ enum Work {
         token: u32,
         /// Set if it counts as admitted in this epoch.
         admitted: Option<Epoch>,
-        /// It gives way to clients.
-        transfer: Option<usize>,
+        permit: Option<Permit>,
     },
     /// The listing of replicas when the disk is open.
     Load,
@@ -231,8 +248,10 @@ pub struct DiskEngine<S> {
     /// Bytes per second for all pulls together; 0: no limit.
     pull_rate: u64,
     scrub_requests: ScrubRequests,
-    verifications: Verifications,
-    transfers: TransferScheduler,
+    scheduler: Scheduler<Waiting>,
+    /// Of the store's background I/O in flight.
+    disk_permits: FxHashMap<IoToken, Permit>,
+    running_sync: Option<IoToken>,
     peers: BTreeMap<PeerId, (VolumeId, GroupIndex)>,
     peer_next: u64,
     pull_next: u64,
@@ -258,8 +277,9 @@ impl<S: ChunkStore> DiskEngine<S> {
             pulls: BTreeMap::new(),
             pull_rate: 0,
             scrub_requests: ScrubRequests::default(),
-            verifications: Verifications::default(),
-            transfers: TransferScheduler::default(),
+            scheduler: Scheduler::new(),
+            disk_permits: FxHashMap::default(),
+            running_sync: None,
             peers: BTreeMap::new(),
             peer_next: 0,
             pull_next: 0,
@@ -319,9 +339,7 @@ impl<S: ChunkStore> DiskEngine<S> {
             .values()
             .filter_map(PullSlot::next_deadline)
             .min();
-        let verifications = self.verifications.next_deadline();
-        let transfers = self.transfers.next_deadline();
-        [self.store.next_deadline(), pulls, verifications, transfers]
+        [self.store.next_deadline(), pulls, self.scheduler_deadline()]
             .into_iter()
             .flatten()
             .min()
@@ -329,11 +347,12 @@ impl<S: ChunkStore> DiskEngine<S> {
 
     /// Whether a `Tick` right after another event would do anything (see `Store::wants_tick`).
     pub fn wants_tick(&self) -> bool {
-        self.transfers.are_waiting() || self.store.wants_tick()
+        self.scheduler.has_backlog() || self.store.wants_tick()
     }
 
     /// Handles one event. Commands are appended.
     pub fn step(&mut self, now: Time, event: EngineEvent, out: &mut Vec<EngineCommand>) {
+        let is_tick = matches!(event, EngineEvent::Tick);
         match event {
             EngineEvent::Request { conn, request } => self.on_request(now, conn, request, out),
             EngineEvent::ConnClosed { conn } => {
@@ -346,16 +365,21 @@ impl<S: ChunkStore> DiskEngine<S> {
             EngineEvent::PeerDown { peer } => {
                 self.on_peer(now, peer, rebuild::PeerEvent::Down, out);
             }
-            EngineEvent::Disk(completion) => self.drive(now, StoreEvent::Disk(completion), out),
+            EngineEvent::Disk(completion) => {
+                self.on_disk_completed(now, completion.token);
+                self.drive(now, StoreEvent::Disk(completion), out);
+            }
             EngineEvent::DiskGone { message } => self.failed(now, message, out),
             EngineEvent::Admin { tag, request } => self.on_admin(now, tag, request, out),
             EngineEvent::Tick => {
                 self.tick_pulls(now, out);
-                self.transfer_next(now, out);
+                if self.scheduler.has_backlog() {
+                    self.run_scheduler(now, out);
+                }
                 self.drive(now, StoreEvent::Tick, out);
             }
         }
-        self.verify_next(now, out);
+        self.update_scheduler(now, is_tick, out);
         self.shut_down_if_drained(now, out);
         // Costs a look at every request under way: in debug builds, and while those are few.
         #[cfg(debug_assertions)]
@@ -387,7 +411,7 @@ impl<S: ChunkStore> DiskEngine<S> {
 
     fn on_store(&mut self, now: Time, command: StoreCommand, out: &mut Vec<EngineCommand>) {
         match command {
-            StoreCommand::Disk(command) => out.push(EngineCommand::Disk(command)),
+            StoreCommand::Disk(command) => self.schedule_disk(now, command, out),
             StoreCommand::Reply { tag, result } => self.on_result(now, tag, result, out),
             StoreCommand::Ready(identity) => {
                 self.identity = Some(identity);
@@ -455,12 +479,27 @@ impl<S: ChunkStore> DiskEngine<S> {
         result: Result<ReplyBody, Status>,
         out: &mut Vec<EngineCommand>,
     ) {
+        self.reply_with((conn, id, volume), result, Window::UNLIMITED, out);
+    }
+
+    /// Queues a reply that advises a send window.
+    fn reply_with(
+        &mut self,
+        (conn, id, volume): (ConnectionId, RequestId, VolumeId),
+        result: Result<ReplyBody, Status>,
+        window: Window,
+        out: &mut Vec<EngineCommand>,
+    ) {
         if let Err(status) = result {
             self.counters.count_refusal(status);
         }
-        if !self.connections.contains_key(&conn) {
+        let Some(connection) = self.connections.get(&conn) else {
             return;
-        }
+        };
+        let window = match connection.takes_windows {
+            true => window,
+            false => Window::UNLIMITED,
+        };
         let reply = Reply {
             id,
             volume,
@@ -468,7 +507,11 @@ impl<S: ChunkStore> DiskEngine<S> {
             incarnation: self.incarnation(),
             result,
         };
-        out.push(EngineCommand::Reply { conn, reply });
+        out.push(EngineCommand::Reply {
+            conn,
+            reply,
+            window,
+        });
     }
 }
 

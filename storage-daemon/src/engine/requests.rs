@@ -2,16 +2,15 @@
 
 use ashlar_platform::clock::Time;
 use ashlar_platform::planted::{PlantedBug, planted};
-use ashlar_proto::ids::{BlockRange, Epoch, RequestId, VolumeId};
+use ashlar_proto::ids::{BLOCKS_PER_PAGE, BlockRange, Epoch, RequestId, VolumeId};
 use ashlar_proto::wire::{
     Checksums, Fence, Hello, HelloReply, MAX_DATA_BLOCKS, PROTOCOL_VERSION_MAX,
-    PROTOCOL_VERSION_MIN, Payload, Present, ReplyBody, Request, RequestBody, Restore, Status, Trim,
-    Write,
+    PROTOCOL_VERSION_MIN, PROTOCOL_VERSION_WINDOWS, Payload, Present, ReplyBody, Request,
+    RequestBody, Restore, Status, Trim, Write,
 };
 
 use super::fencing::{Raised, Tickets};
-use super::rebuild::scheduler::is_transfer;
-use super::verify::Waiting;
+use super::scheduling::{BackgroundRead, may_overtake};
 use super::{
     CONNECTION_BYTES_MAX, CONNECTION_REQUESTS_MAX, ChunkStore, ClientRequest, ConnectionId,
     DiskEngine, EngineCommand, FenceKind, REQUEST_BYTES_MAX, REQUESTS_MAX, Replica, Stage, Work,
@@ -45,6 +44,7 @@ impl<S: ChunkStore> DiskEngine<S> {
                 Ok(reply) => {
                     if let Some(connection) = self.connections.get_mut(&conn) {
                         connection.greeted = true;
+                        connection.takes_windows = hello.version_max >= PROTOCOL_VERSION_WINDOWS;
                     }
                     self.reply(conn, id, volume, Ok(ReplyBody::Hello(reply)), out);
                 }
@@ -70,8 +70,11 @@ impl<S: ChunkStore> DiskEngine<S> {
             self.counters.tickets_refused[fault as usize] += 1;
             return self.reply(conn, id, volume, Err(fault.status()), out);
         }
+        connection.has_fenced |= matches!(request.body, RequestBody::Fence(_));
         self.counters.count_request(&request.body);
-        self.transfers.note(now, &request.body);
+        if !may_overtake(&request.body) {
+            self.expedite(now, volume, out);
+        }
         if let Err(status) = self.admit(now, conn, request, out) {
             self.reply(conn, id, volume, Err(status), out);
         }
@@ -205,13 +208,13 @@ impl<S: ChunkStore> DiskEngine<S> {
         if !unchecked && incarnation != self.incarnation() && !trusts {
             return Err(Status::IncarnationMismatch);
         }
-        let waiting = |read| Waiting {
+        let background = |read, verifies| BackgroundRead {
             conn,
             id,
             volume,
             epoch,
             read,
-            since: now,
+            verifies,
         };
         match body {
             RequestBody::Hello(_) => Err(Status::Invalid),
@@ -267,16 +270,23 @@ impl<S: ChunkStore> DiskEngine<S> {
                 if replica.is_some_and(|r| r.rebuild_epoch.0 == 0) {
                     self.scrub_requests.remove(volume);
                 }
-                self.verify(waiting(read))
+                self.schedule_read(now, background(read, true), out)
             }
-            RequestBody::Read(read) if is_transfer(&read) => {
-                self.transfer_read(now, waiting(read), out)
+            RequestBody::Read(read) if read.exact_layer && self.is_transfer(conn, read.range) => {
+                self.schedule_read(now, background(read, false), out)
             }
             body => {
                 let replica = replica.ok_or(Status::UnknownVolume)?;
                 self.dispatch(now, conn, id, volume, epoch, replica, body, out)
             }
         }
+    }
+
+    /// Whether a read of an exact layer is a rebuild's. A client reads only single blocks of a layer,
+    /// for reconciliation and repair.
+    fn is_transfer(&self, conn: ConnectionId, range: BlockRange) -> bool {
+        u32::from(range.count) > BLOCKS_PER_PAGE
+            || self.connections.get(&conn).is_some_and(|c| !c.has_fenced)
     }
 
     /// Hands a plain request to the store.
@@ -307,7 +317,7 @@ impl<S: ChunkStore> DiskEngine<S> {
         }
         client.admitted = true;
         self.account(conn, bytes, out);
-        self.ask(now, Work::Client(client), request, out);
+        self.schedule_request(now, client, request, out);
         Ok(())
     }
 
@@ -332,6 +342,7 @@ impl<S: ChunkStore> DiskEngine<S> {
             admitted: false,
             bytes,
             stage,
+            permit: None,
         })
     }
 
@@ -424,6 +435,7 @@ impl<S: ChunkStore> DiskEngine<S> {
         epoch: Epoch,
         out: &mut Vec<EngineCommand>,
     ) -> Result<(), Status> {
+        self.expedite(now, volume, out);
         let fence = Fence {
             create: false,
             rebuild_epoch: Epoch(0),

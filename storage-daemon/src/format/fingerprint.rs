@@ -38,6 +38,16 @@ impl Fingerprint {
             .sum()
     }
 
+    /// Of the blocks `new`, if this is the fingerprint of `old`. It hashes only what differs.
+    pub(crate) fn after_change(self, first: u16, old: &[PageBlock], new: &[PageBlock]) -> Self {
+        let changes = (first..)
+            .zip(old.iter().zip(new))
+            .filter(|(_, (old, new))| old != new);
+        changes.fold(self, |sum, (block, (old, new))| {
+            sum - Self::of_block(block, old) + Self::of_block(block, new)
+        })
+    }
+
     /// Of the presence of some blocks of a page in a canonical layer. It is additive in the bitmap.
     pub(crate) fn of_placement(layer: u32, page: u8, blocks: u16) -> Self {
         Self((mix(!(u64::from(layer) << 8 | u64::from(page))) | 1).wrapping_mul(blocks.into()))

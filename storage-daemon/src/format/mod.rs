@@ -123,9 +123,9 @@ pub(crate) fn counter_at(bytes: &[u8], at: usize, name: &'static str) -> Result<
 
 /// crc32c of `bytes` with the four bytes at `hole` taken as zero.
 pub(crate) fn checksum_with_hole(bytes: &[u8], hole: usize) -> u32 {
-    let head = crc32c::crc32c(&bytes[..hole]);
-    let gap = crc32c::crc32c_append(head, &[0; 4]);
-    crc32c::crc32c_append(gap, &bytes[hole + 4..])
+    let head = ashlar_proto::crc::of_short(&bytes[..hole]);
+    let gap = ashlar_proto::crc::append(head, &[0; 4]);
+    ashlar_proto::crc::append(gap, &bytes[hole + 4..])
 }
 
 /// The positions of the set bits, ascending.

@@ -77,12 +77,8 @@ pub struct StoreConfig {
     pub marker_delay: Duration,
     /// Discard pages that stay free for this long (at most twice as long); `None`: never.
     pub discard_after: Option<Duration>,
-    /// Between two steps of merging layers, while there are requests.
-    pub merge_pause: Duration,
     /// The generation that the superblock is known to have at least. With a lower one the disk went back in time.
     pub generation_min: u64,
-    /// The device's logical sector size. At 512, page metadata is written without its neighbours.
-    pub sector_bytes: usize,
     /// Bytes of the index that a checkpoint encodes between two events.
     pub checkpoint_step_bytes: usize,
 }
@@ -102,9 +98,7 @@ impl Default for StoreConfig {
             idle_write_back: Duration::from_millis(2000),
             marker_delay: Duration::from_millis(20),
             discard_after: Some(Duration::from_secs(5)),
-            merge_pause: Duration::from_millis(5),
             generation_min: 0,
-            sector_bytes: 4096,
             // Just under eight frames.
             checkpoint_step_bytes: 504 << 10,
         }

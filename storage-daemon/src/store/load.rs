@@ -11,8 +11,8 @@ pub(crate) struct Load {
     pub(crate) ready: bool,
     /// Updates are waiting for WAL space.
     pub(crate) updates_queued: bool,
-    /// Client reads are in flight.
-    pub(crate) reading: bool,
+    /// The scheduler holds writes back until the running write-back pass has advanced.
+    pub(crate) quota_spent: bool,
     /// Replica slot changes are queued or in flight.
     pub(crate) slots_busy: bool,
     /// One of those changes drops a replica.

@@ -6,6 +6,7 @@
 //! | Module | Types | Job |
 //! |---|---|---|
 //! | `dispatch` | `Store` | Routes requests and completions, orders background work |
+//! | `pressure` | `WalQuota` | Informs the engine's scheduler |
 //! | `recovery`, `mkfs` | `Recovery` | Opens and formats a disk |
 //! | `updates` | `UpdateQueue`, `Staging` | Writes, trims, flushes and rebuild data |
 //! | `reads`, `listing` | `Reads` | Reads, digests, diffs and space accounting |
@@ -41,6 +42,7 @@ mod index;
 mod listing;
 mod load;
 mod mkfs;
+mod pressure;
 mod reads;
 mod recovery;
 mod replica_slots;
@@ -57,6 +59,7 @@ mod writeback;
 pub use api::*;
 pub(crate) use damage::Damage;
 pub use listing::accounting::{SpaceOrder, SpacePart, SpaceShare};
+pub use pressure::{Job, Pressure};
 pub use space::usage::DiskSpace;
 pub(crate) use updates::rebuild::wins_by_version;
 
@@ -73,6 +76,7 @@ use device::{Device, blank_superblock};
 use index::prefetch::LOOKAHEAD_READS;
 use index::replica::replica_info;
 use load::Load;
+use pressure::WalQuota;
 use reads::Reads;
 use recovery::Recovery;
 use replica_slots::ReplicaSlots;
@@ -117,6 +121,7 @@ pub struct Store {
 
     // Background work.
     write_back: WriteBack,
+    quota: WalQuota,
     jobs: SnapshotJobs,
     reclaimer: Reclaimer,
     shedder: Shedder,
@@ -144,6 +149,7 @@ impl Store {
             staging: Staging::default(),
             slots: ReplicaSlots::default(),
             write_back: WriteBack::default(),
+            quota: WalQuota::default(),
             jobs: SnapshotJobs::default(),
             reclaimer: Reclaimer::new(now),
             shedder: Shedder::default(),
@@ -184,27 +190,28 @@ impl Store {
 
     #[inline]
     fn on_event(&mut self, event: StoreEvent, out: &mut Vec<StoreCommand>) {
-        match event {
+        let may_defer = match event {
             StoreEvent::Request { tag, request } => {
-                let is_write = matches!(request, StoreRequest::Write { .. });
+                let is_io = matches!(
+                    request,
+                    StoreRequest::Write { .. } | StoreRequest::Read { .. }
+                );
                 self.on_request(tag, request, out);
-                // Fast path: the tick that ends this loop iteration submits the batch and runs
-                // other work.
-                if is_write
-                    && self.is_ready()
-                    && self.queue.is_empty()
-                    && !self.contents.wal.close_wanted()
-                {
-                    return;
-                }
+                is_io
             }
             StoreEvent::Disk(completion) => self.on_disk(completion, out),
             StoreEvent::Tick => {
                 self.contents.wal.request_close();
                 self.write_back.on_tick();
+                self.jobs.on_tick();
+                false
             }
+        };
+        // Fast path: the tick that ends this loop iteration submits the batch and runs other work.
+        let is_calm = self.is_ready() && self.queue.is_empty() && !self.contents.wal.close_wanted();
+        if !(may_defer && is_calm) {
+            self.pump(out);
         }
-        self.pump(out);
     }
 
     /// When a Tick is needed at the latest.
@@ -323,8 +330,7 @@ impl Store {
         Load {
             ready: self.is_ready(),
             updates_queued: !self.queue.is_empty(),
-            reading: !self.reads.is_idle(),
-
+            quota_spent: self.quota.was_spent_in(self.write_back.started()),
             slots_busy: !self.slots.is_idle(),
             dropping_replica: self.slots.is_dropping(),
             out_of_pages: self.reclaimer.writes_wait_for_pages(self.device.now),

@@ -227,13 +227,6 @@ fn writes_wait_for_the_pages_of_snapshots_that_come_and_go() {
     let (mut h, geometry) = fresh(6 << 20, 1 << 20);
     let pages = geometry.page_count / 3;
     fill(&mut h, 0..pages, v(1), 0);
-    // Much slower than these writes.
-    let config = StoreConfig {
-        merge_pause: Duration::from_secs(1),
-        ..config()
-    };
-    let mut h = Harness::start_with(config, h.shutdown(), 1, 2);
-    h.settle();
     let mut put_off = 0;
     for layer in 1..=20 {
         h.put_layers(&LayerList {
@@ -467,15 +460,10 @@ fn a_snapshot_is_deleted_although_there_is_no_room_for_more_tombstones() {
 }
 
 #[test]
-fn what_a_deleted_snapshot_leaves_is_merged_with_pauses_while_there_are_requests() {
-    const PAUSE: Duration = Duration::from_millis(50);
+fn a_deleted_snapshot_is_coalesced_one_step_per_tick() {
     const CHUNKS: u32 = 6;
-    let config = StoreConfig {
-        merge_pause: PAUSE,
-        ..config()
-    };
     let disk = TestDisk::formatted(&options(64 << 20, 1 << 20));
-    let mut h = Harness::start_with(config, disk, 1, 1);
+    let mut h = Harness::start_with(config(), disk, 1, 1);
     h.settle();
     h.create(VOLUME, 1);
     for page in 0..CHUNKS * 64 {
@@ -492,30 +480,17 @@ fn what_a_deleted_snapshot_leaves_is_merged_with_pauses_while_there_are_requests
     }
     h.flush(Version::ZERO, Version::ZERO);
     h.idle();
-    let mut block = 0;
-    let mut merged_after_a_request = |h: &mut Harness| {
-        block += 1;
-        h.call(write_layer(CHUNKS, block, 1, v(2), 1)).unwrap();
-        h.store.stats().merged_pages
-    };
-    assert_eq!(merged_after_a_request(&mut h), 0);
     h.put_layers(&LayerList {
         revision: 1,
         settled: SnapshotNumber(1),
         live: Vec::new(),
     });
-    // A step for each chunk, and none before its time.
-    for steps in 1..=3 {
-        for _ in 0..5 {
-            assert_eq!(merged_after_a_request(&mut h), steps * 64);
-        }
-        h.now = h.now.after(PAUSE);
+    for steps in 1..=u64::from(CHUNKS) {
+        assert_eq!(h.store.stats().merged_pages, steps * 64);
+        assert!(h.store.next_deadline().is_some());
+        h.tick();
+        h.settle();
     }
-    // Nobody asks for anything any more: the rest needs no pause.
-    h.now = h.now.after(PAUSE * 4);
-    h.tick();
-    h.settle();
-    assert_eq!(h.store.stats().merged_pages, u64::from(CHUNKS) * 64);
 }
 
 #[test]

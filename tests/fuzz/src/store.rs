@@ -61,7 +61,6 @@ fn config() -> StoreConfig {
         write_back_slice_pages: 1,
         write_back_percent: 30,
         discard_after: Some(Duration::from_micros(50)),
-        merge_pause: Duration::from_micros(20),
         ..StoreConfig::default()
     }
 }

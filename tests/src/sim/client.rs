@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use ashlar_platform::clock::Time;
 use ashlar_platform::sim::{ConnectionId as NetId, NetworkEvent, SimClock};
 use ashlar_proto::ids::{ClientId, DiskId, Epoch};
+use ashlar_proto::wire::Window;
 use nbd_client::client::VolumeEngine;
 use nbd_client::engine::{
     ClientError, ClientReply, MetadataRequest, Session, SessionCommand, SessionConfig,
@@ -209,6 +210,11 @@ impl Client {
     pub fn step(&mut self, now: Time, event: SessionEvent, out: &mut Vec<SessionCommand>) {
         self.session.step(self.clock.local(now), event, out);
         self.deadline.set(None);
+    }
+
+    /// Its session takes the window of the response that follows.
+    pub fn advise(&mut self, disk: DiskId, window: Window) {
+        self.session.advise(disk, window);
     }
 
     /// Whether its session takes more requests now.

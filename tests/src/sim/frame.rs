@@ -1,7 +1,7 @@
 //! What travels on simulated connections, and how it reads in a trace.
 
 use ashlar_proto::wire::{
-    self, Decoded, Direction, Reply, ReplyBody, Request, RequestBody, decode, encode_reply,
+    self, Decoded, Direction, Reply, ReplyBody, Request, RequestBody, Window, decode, encode_reply,
     encode_request,
 };
 use bytes::{Bytes, BytesMut};
@@ -12,7 +12,7 @@ pub enum Frame {
     /// To a daemon.
     Request(Request),
     /// From a daemon.
-    Reply(Reply),
+    Reply(Reply, Window),
 }
 
 impl Frame {
@@ -26,15 +26,19 @@ impl Frame {
                 encode_request(request, &mut parts);
                 Direction::Requests
             }
-            Self::Reply(reply) => {
+            Self::Reply(reply, _) => {
                 encode_reply(reply, &mut parts);
                 Direction::Replies
             }
         };
         let mut input = BytesMut::from(&parts.concat()[..]);
+        if let Self::Reply(_, window) = self {
+            window.stamp(&mut input);
+        }
+        let window = Window::peek(&input);
         match decode(&mut input, direction) {
             Ok(Some(Decoded::Request(request))) if input.is_empty() => Self::Request(request),
-            Ok(Some(Decoded::Reply(reply))) if input.is_empty() => Self::Reply(reply),
+            Ok(Some(Decoded::Reply(reply))) if input.is_empty() => Self::Reply(reply, window),
             other => panic!("the codec makes {other:?} of {}", self.brief()),
         }
     }
@@ -43,7 +47,7 @@ impl Frame {
     pub fn brief(&self) -> String {
         match self {
             Self::Request(r) => format!("{:x} e{} {}", r.id.0, r.epoch.0, brief_request(&r.body)),
-            Self::Reply(r) => {
+            Self::Reply(r, _) => {
                 let body = match &r.result {
                     Ok(body) => brief_reply(body),
                     Err(status) => format!("{status:?}"),

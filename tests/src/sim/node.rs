@@ -269,16 +269,7 @@ impl Node {
                 let (size, now) = (self.disk.size_bytes(), self.clock.local(now));
                 // Most disks migrate at once, and the others under load or never.
                 self.migrates_in = 1 + self.rng.below(12_000).saturating_sub(8000);
-                let sector_bytes = if self.number.is_multiple_of(2) {
-                    4096
-                } else {
-                    SECTOR
-                };
-                let config = StoreConfig {
-                    sector_bytes,
-                    ..small_store()
-                };
-                Box::new(DiskEngine::new(Store::open(config, size, boot, now)))
+                Box::new(DiskEngine::new(Store::open(small_store(), size, boot, now)))
             }
         });
     }

@@ -1,4 +1,5 @@
-//! Orders in heartbeat responses: drop a replica, store a layer list, flatten a clone, probe disks.
+//! Orders in heartbeat responses: drop a replica, store a layer list, flatten a clone, set weights,
+//! probe disks.
 //!
 //! Invariants:
 //! - The leader repeats an order until a heartbeat shows its effect, so orders may be skipped.
@@ -9,7 +10,10 @@ use std::sync::Arc;
 
 use ashlar_proto::ids::{DiskId, Epoch, SnapshotNumber, VolumeId};
 use ashlar_proto::layers::LayerList;
-use ashlar_proto::rpc::metadata::{DropReplica, Flatten, HeartbeatResponse, SetLayers};
+use ashlar_proto::rpc::metadata::{
+    DiskWeights, DropReplica, Flatten, HeartbeatResponse, SetLayers,
+};
+use ashlar_proto::weight::Weight;
 use futures::future::join_all;
 use tokio::task::JoinHandle;
 
@@ -23,6 +27,7 @@ pub(super) struct Orders {
     drops: OrderBatch,
     layers: OrderBatch,
     flattens: OrderBatch,
+    weights: OrderBatch,
     pub prober: Prober,
 }
 
@@ -36,6 +41,8 @@ impl Orders {
         self.layers.begin(take(&mut response.set_layers), set);
         let flatten = |order| flatten(owner(), order);
         self.flattens.begin(take(&mut response.flatten), flatten);
+        let weigh = |order| set_weights(owner(), order);
+        self.weights.begin(take(&mut response.weights), weigh);
         self.prober.follow(daemon, response.probe.take());
     }
 }
@@ -95,6 +102,20 @@ async fn flatten(daemon: Arc<Daemon>, order: Flatten) {
         Ok(AdminReply::Flattening) => tracing::debug!(%volume, %disk, "flattening a clone"),
         Ok(reply) => tracing::debug!(%volume, %disk, ?reply, "disk refused to flatten a clone"),
         Err(error) => tracing::debug!(%volume, %disk, %error, "cannot flatten a clone"),
+    }
+}
+
+async fn set_weights(daemon: Arc<Daemon>, order: DiskWeights) {
+    let Some(disk) = DiskId::from_slice(&order.disk_id) else {
+        tracing::warn!("ignoring weights without a valid disk id");
+        return;
+    };
+    let volumes = order.volumes.iter();
+    let weights =
+        volumes.filter_map(|v| Some((VolumeId::from_slice(&v.volume_id)?, Weight::new(v.weight)?)));
+    let request = AdminRequest::SetWeights(weights.collect());
+    if let Err(error) = daemon.admin(disk, request).await {
+        tracing::debug!(%disk, %error, "cannot set the weights");
     }
 }
 

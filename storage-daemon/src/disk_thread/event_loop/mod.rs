@@ -21,6 +21,7 @@ use std::sync::mpsc::{Receiver, TryRecvError};
 use std::time::Duration;
 
 use ashlar_platform::clock::Time;
+use ashlar_platform::disk::IoToken;
 use ashlar_platform::identity::Tls;
 use ashlar_platform::random;
 use ashlar_platform::reactor::{
@@ -46,7 +47,7 @@ use crate::engine::{
     PeerId,
 };
 use crate::error::DiskError;
-use crate::store::{Store, StoreCommand, StoreEvent, StoreIdentity};
+use crate::store::{Job, Pressure, Store, StoreCommand, StoreEvent, StoreIdentity};
 
 /// How long a stopping thread still sends what it has answered.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
@@ -88,6 +89,18 @@ impl ChunkStore for Store {
 
     fn reclaim_space(&mut self) {
         Self::reclaim_space(self);
+    }
+
+    fn job_of(&self, token: IoToken) -> Option<Job> {
+        Self::job_of(self, token)
+    }
+
+    fn pressure(&mut self) -> Pressure {
+        Self::pressure(self)
+    }
+
+    fn request_sync(&mut self) {
+        Self::request_sync(self);
     }
 }
 
@@ -167,7 +180,6 @@ impl DiskThread {
             }
         };
         let mut bounds = config.store;
-        bounds.sector_bytes = file.logical_sector() as usize;
         let disk = reactor.add_disk(file);
         bounds.discard_after = bounds.discard_after.filter(|_| discards);
         let now = reactor.now();
@@ -402,10 +414,15 @@ impl DiskThread {
 
     fn execute(&mut self, command: EngineCommand) {
         match command {
-            EngineCommand::Reply { conn, reply } => {
+            EngineCommand::Reply {
+                conn,
+                reply,
+                window,
+            } => {
                 if let Some(client) = self.clients.get(&conn) {
                     let conn = client.conn;
                     let data = encode_reply_head(&reply, &mut self.head);
+                    window.stamp(&mut self.head);
                     self.reactor.send_frame(conn, &self.head, data);
                 }
             }

@@ -12,15 +12,16 @@
 //!   acknowledged after its last merge.
 
 pub(super) mod pull;
-pub(super) mod scheduler;
 pub(super) mod scrub_requests;
+pub(super) mod transfers;
 
 use ashlar_platform::clock::Time;
 use ashlar_proto::ids::{Epoch, GroupIndex, VolumeId};
 use ashlar_proto::wire::{PullProgress, PullStart, PullState, Reply, Status};
 
 use self::pull::{FreeSpace, Pull, PullCommand, PullFailure, PullOrder, reserve_of};
-use self::scheduler::{PullAsk, is_large_merge, merged_blocks};
+use self::transfers::{PullAsk, merged_blocks};
+use super::scheduler::Permit;
 use super::{ChunkStore, DiskEngine, EngineCommand, PeerId, PullPace, Work};
 use crate::store::{StoreError, StoreReply, StoreRequest};
 
@@ -443,18 +444,13 @@ impl<S: ChunkStore> DiskEngine<S> {
         let Some(number) = self.pulls.get(&key).map(|slot| slot.number) else {
             return;
         };
-        let large = is_large_merge(&request);
         let ask = PullAsk {
             key,
             number,
             token,
             request,
         };
-        if large {
-            self.transfer_merge(now, ask, out);
-        } else {
-            self.ask_own_store(now, ask, None, out);
-        }
+        self.schedule_pull(now, ask, out);
     }
 
     /// Whether a pull is under way, and still the same.
@@ -463,12 +459,12 @@ impl<S: ChunkStore> DiskEngine<S> {
         slot.is_some_and(|slot| slot.number == number && slot.pull.running())
     }
 
-    /// Hands what a pull asks to the store. `transfer`: its weight, if it was counted as one.
+    /// Hands what a pull asks to the store.
     pub(super) fn ask_own_store(
         &mut self,
         now: Time,
         ask: PullAsk,
-        transfer: Option<usize>,
+        permit: Option<Permit>,
         out: &mut Vec<EngineCommand>,
     ) {
         let PullAsk {
@@ -494,8 +490,8 @@ impl<S: ChunkStore> DiskEngine<S> {
                     None
                 };
             if let Some(error) = refusal {
-                if let Some(weight) = transfer {
-                    self.transfers.ended(now, weight);
+                if let Some(permit) = permit {
+                    self.scheduler.cancel(now, permit);
                 }
                 return self.on_pull_result(now, key, number, token, Err(error), out);
             }
@@ -507,7 +503,7 @@ impl<S: ChunkStore> DiskEngine<S> {
             number,
             token,
             admitted,
-            transfer,
+            permit,
         };
         self.ask(now, work, request, out);
     }

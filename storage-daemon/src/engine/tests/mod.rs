@@ -4,6 +4,7 @@
 mod fake;
 mod fencing;
 mod pull;
+mod scheduling;
 mod service;
 mod simulated;
 mod tickets;
@@ -87,7 +88,7 @@ impl Rig {
         }
         for command in out {
             match command {
-                EngineCommand::Reply { conn, reply } => self.replies.push((conn, reply)),
+                EngineCommand::Reply { conn, reply, .. } => self.replies.push((conn, reply)),
                 other => self.others.push(other),
             }
         }

@@ -81,7 +81,7 @@ impl Machine {
         for command in out {
             match command {
                 EngineCommand::Disk(command) => self.disk.submit(self.now, command),
-                EngineCommand::Reply { conn, reply } => self.replies.push((conn, reply)),
+                EngineCommand::Reply { conn, reply, .. } => self.replies.push((conn, reply)),
                 EngineCommand::Failed { message } => panic!("{message}"),
                 other => self.others.push(other),
             }

@@ -1,10 +1,10 @@
-//! Verifications give way to everything else; restores are merged by version.
+//! Verifications run one at a time; restores are merged by version.
 
 use std::time::Duration;
 
 use super::*;
 
-fn verify(blocks: u32) -> RequestBody {
+pub(super) fn verify(blocks: u32) -> RequestBody {
     RequestBody::Verify(Read {
         range: BlockRange::new(ChunkIndex(0), 0, blocks).unwrap(),
         snapshot: SnapshotNumber(0),
@@ -60,36 +60,6 @@ fn one_is_under_way_at_a_time_and_a_fence_does_not_wait_for_the_others() {
             (second.0, Err(Status::Fenced))
         ]
     );
-}
-
-#[test]
-fn the_disk_rests_after_one_only_if_others_use_it() {
-    let mut rig = Rig::serving();
-    rig.store().hold_reads = true;
-    let took = Duration::from_millis(2);
-    let carry_out = |rig: &mut Rig| {
-        rig.now = rig.now.after(took);
-        rig.release(1);
-    };
-    // The first one meets what was asked for before it.
-    rig.ask(1, 5, verify(1));
-    carry_out(&mut rig);
-    rig.replies.clear();
-    rig.ask(1, 5, verify(1));
-    rig.ask(1, 5, verify(1));
-    carry_out(&mut rig);
-    assert_eq!(rig.answers().len(), 1);
-    assert_eq!(rig.engine.store.held.len(), 1, "nobody else is there");
-    rig.ask(1, 5, write(0, 5, 1));
-    let last = rig.ask(1, 5, verify(1));
-    carry_out(&mut rig);
-    carry_out(&mut rig);
-    assert_eq!(rig.answers().len(), 2);
-    assert!(rig.engine.store.held.is_empty(), "it rests");
-    let rested = pass(&mut rig);
-    assert_eq!(rested + took, took * 9);
-    rig.release(1);
-    assert_eq!(rig.answers(), [(last.0, Ok(()))]);
 }
 
 #[test]

@@ -50,6 +50,11 @@ impl SectorLoader {
         self.parked.len()
     }
 
+    /// The blocks that requests are parked on.
+    pub(crate) fn awaited(&self) -> impl Iterator<Item = u32> {
+        self.waiters.keys().copied()
+    }
+
     /// Counts one loaded block for a request. Returns the request if that was its last.
     pub(crate) fn wake(&mut self, id: u64) -> Option<Pending> {
         let (_, missing) = self.parked.get_mut(&id)?;

@@ -32,6 +32,10 @@ impl IoQueue {
         }));
     }
 
+    pub(crate) fn owner(&self, token: IoToken) -> Option<IoOwner> {
+        self.in_flight.get(&token.0).copied()
+    }
+
     /// Retires a token and returns its owner.
     #[inline]
     pub(crate) fn complete(&mut self, token: IoToken) -> Option<IoOwner> {

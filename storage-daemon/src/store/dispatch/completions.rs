@@ -15,10 +15,28 @@ use crate::store::request::respond;
 use crate::store::{Phase, Store};
 
 impl Store {
-    pub(crate) fn on_disk(&mut self, completion: DiskCompletion, out: &mut Vec<StoreCommand>) {
+    /// Handles a completion. Returns whether the work that it enables can wait for the next tick.
+    #[inline]
+    pub(crate) fn on_disk(
+        &mut self,
+        completion: DiskCompletion,
+        out: &mut Vec<StoreCommand>,
+    ) -> bool {
         let Some(target) = self.device.io.complete(completion.token) else {
-            return;
+            return false;
         };
+        let may_defer = completion.result.is_ok()
+            && match target {
+                IoOwner::Read { .. } => true,
+                IoOwner::WriteBackWrite => self.write_back.has_more_writes_in_flight(),
+                _ => false,
+            };
+        self.route(target, completion, out);
+        may_defer
+    }
+
+    #[inline]
+    fn route(&mut self, target: IoOwner, completion: DiskCompletion, out: &mut Vec<StoreCommand>) {
         if matches!(self.phase, Phase::Failed(_) | Phase::Closed) {
             return;
         }
@@ -133,14 +151,11 @@ impl Store {
                     .on_read(&mut self.device, index, bytes, out)
             }
             IoOwner::Checkpoint => self.checkpointer.on_written(&mut self.device),
-            IoOwner::FlattenRead(index) => self.jobs.flattener.on_read(
-                self.load(),
-                &mut self.device,
-                &mut self.contents,
-                index,
-                bytes,
-                out,
-            ),
+            IoOwner::FlattenRead(index) => {
+                self.jobs
+                    .flattener
+                    .on_read(&mut self.device, &mut self.contents, index, bytes, out)
+            }
             // Handled in `on_disk`, which has their errors.
             IoOwner::Discard | IoOwner::Reread(_) => {}
         }

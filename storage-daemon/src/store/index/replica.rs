@@ -148,21 +148,21 @@ impl Replica {
     }
 
     pub(crate) fn fragments(&self, key: PageKey) -> Fragments {
-        let chunk = self.chunks.get(key.chunk);
-        chunk
-            .map(|c| c.fragments(key.page, key.layer..=key.layer).collect())
-            .unwrap_or_default()
+        let mut fragments = Fragments::new();
+        if let Some(chunk) = self.chunks.get(key.chunk) {
+            // Cheaper than collecting a chain.
+            (chunk.fragments(key.page, key.layer..=key.layer)).for_each(|f| fragments.push(f));
+        }
+        fragments
     }
 
     /// The bitmap of a page's blocks that can be written without new space.
     pub(crate) fn placed_blocks(&self, key: PageKey) -> u16 {
-        self.fragments(key).iter().fold(0, |all, f| {
-            if f.is_packed() {
-                all | f.blocks
-            } else {
-                u16::MAX
-            }
-        })
+        let chunk = self.chunks.get(key.chunk);
+        if chunk.is_some_and(|c| c.has_home(key.layer, key.page)) {
+            return u16::MAX;
+        }
+        self.fragments(key).iter().fold(0, |all, f| all | f.blocks)
     }
 
     /// Like [`Chunk::held`], but includes tombstones.

@@ -270,12 +270,6 @@ impl SectorCache {
             .map(|&at| &self.slots[at as usize].bytes[..])
     }
 
-    /// Whether all sectors of a cached block are valid.
-    pub(crate) fn is_intact(&self, block: u32) -> bool {
-        self.slot_of(block * SECTORS_PER_BLOCK)
-            .is_some_and(|slot| slot.valid == u8::MAX)
-    }
-
     /// The verified sector of a page, or `None` if it is corrupt. An error is the sector block to load.
     #[inline]
     pub(crate) fn verified(&mut self, page: u32) -> Result<Option<&[u8]>, u32> {
@@ -326,6 +320,30 @@ pub(crate) fn block_in(
         ),
     };
     (is_own && stored.state != StoredState::Absent).then_some(stored)
+}
+
+/// All blocks of a data page, if its sector has exactly those that the index expects.
+#[inline]
+pub(crate) fn data_page_in(
+    bytes: &[u8],
+    (replica, chunk): (u64, u32),
+    fragment: Fragment,
+) -> Option<[PageBlock; super::PAGE]> {
+    let is_own = PackSector::owner_of(bytes).is_none()
+        && !fragment.is_packed()
+        && PageSector::owner_of(bytes) == (replica, chunk, fragment.layer, fragment.page);
+    let bytes = bytes
+        .first_chunk::<PAGE_SECTOR_BYTES>()
+        .filter(|_| is_own)?;
+    let (mut blocks, mut present) = ([PageBlock::default(); super::PAGE], 0);
+    for (index, block) in blocks.iter_mut().enumerate() {
+        let stored = PageSector::block_of(bytes, index);
+        if stored.state != StoredState::Absent {
+            *block = stored;
+            present |= 1 << index;
+        }
+    }
+    (present == fragment.blocks).then_some(blocks)
 }
 
 #[cfg(test)]

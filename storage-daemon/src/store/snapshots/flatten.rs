@@ -14,7 +14,9 @@
 //! - The final lookup and the append are atomic. Blocks that changed during the read are not
 //!   copied.
 //! - Copied data is verified. A corrupt or unreadable block becomes bad at its version.
-//! - One step runs at a time, throttled like coalescing.
+//! - One step runs at a time. It normally starts only if no update is queued, and the WAL is at most
+//!   half full or has no new data to write back. An overdue step runs before the next write-back
+//!   pass, so sustained load cannot starve it.
 //! - Pages are allocated only while the disk has spare space, since deleting a snapshot with many
 //!   clones could fill it. Automatic flattening needs more spare space than requested flattening. A
 //!   replica waiting for space does not block others.
@@ -31,7 +33,6 @@ use smallvec::SmallVec;
 
 use super::CHUNKS_PER_EVENT;
 use super::copy::{CopyReads, read_next, read_pieces};
-use super::throttle::{may_move, next_step_at, step_pause};
 use crate::format::ENTRY_BYTES;
 use crate::store::api::{StoreCommand, StoreError};
 use crate::store::contents::Contents;
@@ -48,6 +49,12 @@ use crate::store::space::allocator::Allocator;
 
 /// Maximum pages copied per step.
 const PAGES_MAX: usize = 8;
+
+/// Time after which a step is overdue.
+const OVERDUE: Duration = Duration::from_millis(20);
+
+/// Overlay size limit. Copied pages hold memory until write-back.
+const OVERLAY_PAGES_MAX: usize = 16 * 1024;
 
 /// Retry delay when pages or WAL space are lacking.
 const SPACE_PAUSE: Duration = Duration::from_millis(100);
@@ -84,6 +91,8 @@ pub(crate) struct Flattener {
     /// When a step was begun.
     last_attempt: Option<Time>,
     paused_until: Option<Time>,
+    /// It has examined its share of chunks since the last tick.
+    has_yielded: bool,
     /// Some replica is being flattened, or waits for its link to be cut.
     any: bool,
     /// Some replica may have something left to be copied.
@@ -100,7 +109,18 @@ impl Flattener {
     /// When the current pause ends.
     pub(crate) fn deadline(&self, now: Time) -> Option<Time> {
         let waits = self.copies && self.step.is_none();
-        self.paused_until.filter(|at| waits && *at > now)
+        let pause = self.paused_until.filter(|at| *at > now);
+        pause.or(self.has_yielded.then_some(now)).filter(|_| waits)
+    }
+
+    #[inline]
+    pub(super) fn on_tick(&mut self) {
+        self.has_yielded = false;
+    }
+
+    /// Whether the step waits for this sector block.
+    pub(crate) fn is_loading(&self, block: u32) -> bool {
+        matches!(&self.step, Some((.., Step::Sectors(missing))) if missing.contains(&block))
     }
 
     /// Whether any replica is being flattened or waiting to be unlinked.
@@ -109,8 +129,8 @@ impl Flattener {
         self.any
     }
 
-    pub(super) fn last_attempt(&self) -> Option<Time> {
-        self.last_attempt
+    pub(super) fn is_overdue(&self, now: Time) -> bool {
+        self.last_attempt.is_none_or(|at| at.after(OVERDUE) <= now)
     }
 
     /// Starts flattening a replica, unless it inherits nothing.
@@ -211,21 +231,20 @@ impl Flattener {
                     self.any = replicas.any(|r| r.flatten.is_some());
                     return;
                 }
-                Some((slot, number, Ok(from))) => match contents
-                    .index
-                    .next_inherited_chunk(slot, from)
-                {
-                    Some(chunk) => {
-                        self.begin_step(load, device, contents, loader, (number, slot, chunk), out);
-                        if self.step.is_some() {
-                            self.last_attempt = Some(device.now);
+                Some((slot, number, Ok(from))) => {
+                    match contents.index.next_inherited_chunk(slot, from) {
+                        Some(chunk) => {
+                            self.begin_step(device, contents, loader, (number, slot, chunk), out);
+                            if self.step.is_some() {
+                                self.last_attempt = Some(device.now);
+                            }
+                        }
+                        None => {
+                            let newest = contents.wal.newest_sequence();
+                            contents.index.set_flatten(slot, Flatten::Copied(newest));
                         }
                     }
-                    None => {
-                        let newest = contents.wal.newest_sequence();
-                        contents.index.set_flatten(slot, Flatten::Copied(newest));
-                    }
-                },
+                }
                 Some((_, _, Err(batch))) if batch > contents.wal.completed() => {
                     if batch == contents.wal.next_sequence() {
                         contents.wal.request_close();
@@ -246,7 +265,7 @@ impl Flattener {
             }
         }
         self.last_attempt = Some(device.now);
-        self.paused_until = Some(device.now.after(step_pause(&device.config)));
+        self.has_yielded = true;
     }
 
     /// Records that the copied blocks are durable.
@@ -260,10 +279,24 @@ impl Flattener {
 
     #[inline]
     pub(super) fn may_start(&self, load: Load, device: &Device, contents: &Contents) -> bool {
+        !self.has_yielded && self.is_due(load, device, contents)
+    }
+
+    /// Whether a step starts now or at the next tick.
+    #[inline]
+    pub(super) fn is_due(&self, load: Load, device: &Device, contents: &Contents) -> bool {
+        let is_quiet = || {
+            !load.updates_queued
+                && (contents.wal.used() <= contents.wal.bytes / 2 || !contents.wal.has_new_data())
+                && contents.index.pages.len() <= OVERLAY_PAGES_MAX
+        };
         self.copies
             && self.step.is_none()
             && self.paused_until.is_none_or(|at| at <= device.now)
-            && may_move(load, device, contents, self.last_attempt)
+            && load.ready
+            && !load.writing_back
+            && !load.dropping_replica
+            && (is_quiet() || self.is_overdue(device.now))
     }
 
     fn pause_for(&mut self, now: Time, pause: Duration) {
@@ -272,7 +305,6 @@ impl Flattener {
 
     fn begin_step(
         &mut self,
-        load: Load,
         device: &mut Device,
         contents: &mut Contents,
         loader: &mut SectorLoader,
@@ -311,7 +343,7 @@ impl Flattener {
                 let complete = pieces.is_complete();
                 self.step = Some((number, slot, chunk, Step::Read { pages, pieces }));
                 if complete {
-                    self.finish_copy(load, device, contents);
+                    self.finish_copy(device, contents);
                 }
             }
         }
@@ -329,7 +361,6 @@ impl Flattener {
 
     pub(crate) fn on_read(
         &mut self,
-        load: Load,
         device: &mut Device,
         contents: &mut Contents,
         index: u32,
@@ -341,13 +372,13 @@ impl Flattener {
         };
         let next = pieces.arrived(index, bytes);
         if pieces.is_complete() {
-            return self.finish_copy(load, device, contents);
+            return self.finish_copy(device, contents);
         }
         read_next(device, next, IoOwner::FlattenRead, out);
     }
 
     /// Appends the blocks that have not changed since they were read.
-    fn finish_copy(&mut self, load: Load, device: &mut Device, contents: &mut Contents) {
+    fn finish_copy(&mut self, device: &mut Device, contents: &mut Contents) {
         let Some((number, slot, chunk, Step::Read { pages, pieces })) = self.step.take() else {
             return;
         };
@@ -400,7 +431,6 @@ impl Flattener {
             }
             device.stats.flattened_pages += 1;
         }
-        self.paused_until = next_step_at(load, device, &contents.wal);
     }
 }
 

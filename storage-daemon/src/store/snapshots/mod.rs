@@ -1,16 +1,17 @@
 //! Background jobs for snapshots and clones: coalescing and flattening.
+//!
+//! Each job begins at most one step per tick, which shares the thread with clients. The engine's
+//! scheduler shares the device, by delaying the jobs' reads.
 
 pub(super) mod coalesce;
 pub(super) mod copy;
 pub(super) mod flatten;
-mod throttle;
 
 use crate::store::contents::Contents;
 use crate::store::device::Device;
 use crate::store::load::Load;
 use coalesce::Coalescer;
 use flatten::Flattener;
-use throttle::is_overdue;
 
 /// Maximum chunks examined per event.
 pub(crate) const CHUNKS_PER_EVENT: usize = 16;
@@ -23,6 +24,13 @@ pub(crate) struct SnapshotJobs {
 }
 
 impl SnapshotJobs {
+    /// Lets each job begin another step.
+    #[inline]
+    pub(super) fn on_tick(&mut self) {
+        self.coalescer.on_tick();
+        self.flattener.on_tick();
+    }
+
     /// Whether an overdue flattening step must start before the next write-back pass.
     #[inline]
     pub(super) fn has_overdue_step(
@@ -31,8 +39,7 @@ impl SnapshotJobs {
         device: &Device,
         contents: &Contents,
     ) -> bool {
-        self.flattener.may_start(load, device, contents)
-            && is_overdue(device, self.flattener.last_attempt())
+        self.flattener.may_start(load, device, contents) && self.flattener.is_overdue(device.now)
     }
 
     /// Whether a step is running or can start now. Idle write-back waits for this to end, to avoid
@@ -45,6 +52,6 @@ impl SnapshotJobs {
                 .coalescer
                 .deadline(load, contents)
                 .is_some_and(|at| at <= device.now)
-            || self.flattener.may_start(load, device, contents)
+            || self.flattener.is_due(load, device, contents)
     }
 }

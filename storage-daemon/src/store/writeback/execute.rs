@@ -128,12 +128,10 @@ impl Pass {
         let Some(&first) = self.dirty.first() else {
             return false;
         };
-        // A device cannot rewrite part of a physical sector that it cannot read.
+        // Single sectors are slower, even on a device that accepts them.
         let unit_of = |page: u32| {
-            let is_partial = device.config.sector_bytes == PAGE_SECTOR_BYTES
-                && contents.cache.is_intact(page / SECTORS_PER_BLOCK);
-            let size = if is_partial { 1 } else { SECTORS_PER_BLOCK };
-            page / size * size..(page / size + 1) * size
+            let start = page / SECTORS_PER_BLOCK * SECTORS_PER_BLOCK;
+            start..start + SECTORS_PER_BLOCK
         };
         let mut run = unit_of(first);
         let limit = run

@@ -54,7 +54,7 @@ use crate::store::space::reclaim::Reclaimer;
 use budget::TickBudget;
 use execute::submit_wal_read;
 use page_plans::Plans;
-use policy::{end_of_run, paused_until, wal_is_filling};
+use policy::{Run, next_run, paused_until, wal_is_filling};
 
 /// The stage of a pass.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -119,6 +119,8 @@ impl Outcome {
 struct Pass {
     /// Last batch that it frees.
     end: u64,
+    /// WAL bytes that it frees.
+    wal_bytes: u64,
     /// Last batch that may have superseded something in the run.
     wait: u64,
     stage: Stage,
@@ -163,9 +165,17 @@ struct Pass {
 }
 
 impl Pass {
-    fn new(end: u64, may_pack: bool) -> Self {
+    fn new(
+        Run {
+            end,
+            wal_bytes,
+            pages,
+        }: Run,
+        may_pack: bool,
+    ) -> Self {
         Self {
             end,
+            wal_bytes,
             may_pack,
             new_packs: BTreeSet::new(),
             has_packs: false,
@@ -174,7 +184,7 @@ impl Pass {
             stage: Stage::Plan,
             planned: 0,
             adopted: Version::ZERO,
-            pages: Plans::default(),
+            pages: Plans::with_capacity(pages),
             touched: BTreeSet::new(),
             dead: Vec::new(),
             orphans: Vec::new(),
@@ -250,6 +260,24 @@ impl Pass {
         }
     }
 
+    /// An estimate of the part of its I/O that is done, from 0 to 1.
+    fn completion(&self) -> f64 {
+        let part = |done: usize, all: usize| done.min(all) as f64 / all.max(1) as f64;
+        let pages = self.pages.len();
+        match self.stage {
+            Stage::Plan | Stage::Marker | Stage::MarkerSync | Stage::Place => 0.0,
+            Stage::Load => {
+                let done = self.unread.start as usize + self.pinned.len();
+                0.15 * part(done, done + self.unread.len() + self.to_load.len())
+            }
+            Stage::Write | Stage::Intent | Stage::IntentSync => {
+                0.15 + 0.55 * part(self.built, pages)
+            }
+            Stage::Sectors => 1.0 - 0.3 * part(self.dirty.len(), pages),
+            Stage::Wait | Stage::Sync | Stage::Tail | Stage::Commit => 1.0,
+        }
+    }
+
     fn data_at(&self, offset: u64) -> Option<Bytes> {
         let at = self.reads.partition_point(|r| r.offset <= offset);
         // Failed reads were split: several entries may begin at or before the offset.
@@ -267,6 +295,8 @@ impl Pass {
 pub(crate) struct WriteBack {
     active: Option<Box<Pass>>,
     count: u64,
+    /// WAL bytes that finished passes have freed.
+    freed_bytes: u64,
     budget: TickBudget,
 }
 
@@ -278,6 +308,18 @@ impl WriteBack {
     /// Number of passes started.
     pub(crate) fn started(&self) -> u64 {
         self.count
+    }
+
+    /// The WAL bytes freed so far, and the running pass's progress towards freeing more.
+    pub(crate) fn wal_progress(&self) -> (u64, u64) {
+        let pass = self.active.as_ref();
+        let advanced = pass.map_or(0.0, |pass| pass.wal_bytes as f64 * pass.completion());
+        (self.freed_bytes, advanced as u64)
+    }
+
+    /// Whether the pass waits for this sector block.
+    pub(crate) fn is_loading(&self, block: u32) -> bool {
+        (self.active.as_ref()).is_some_and(|pass| pass.missing.contains(&block))
     }
 
     /// Renews the per-tick budget.
@@ -345,7 +387,7 @@ impl WriteBack {
         reclaimer.on_pass_started(device.now, contents, front);
         self.count += 1;
         self.active = Some(Box::new(Pass::new(
-            end_of_run(&device.config, contents),
+            next_run(&device.config, contents),
             place::may_pack(contents),
         )));
     }
@@ -457,6 +499,13 @@ impl WriteBack {
         }
     }
 
+    /// Whether the write that has just completed is not the last one in flight.
+    pub(super) fn has_more_writes_in_flight(&self) -> bool {
+        self.active
+            .as_ref()
+            .is_some_and(|pass| pass.outstanding > 1)
+    }
+
     pub(super) fn on_written(&mut self) {
         if let Some(pass) = self.active.as_mut() {
             pass.outstanding -= 1;
@@ -480,6 +529,7 @@ impl WriteBack {
             return false;
         }
         pass.finish(device, contents, reclaimer);
+        self.freed_bytes += pass.wal_bytes;
         true
     }
 

@@ -74,7 +74,14 @@ pub(crate) struct Plans {
 }
 
 impl Plans {
-    #[cfg(test)]
+    pub(crate) fn with_capacity(pages: usize) -> Self {
+        Self {
+            plans: Vec::with_capacity(pages),
+            places: FxHashMap::with_capacity_and_hasher(pages, Default::default()),
+            order: Vec::with_capacity(pages),
+        }
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.order.len()
     }

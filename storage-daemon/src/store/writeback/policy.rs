@@ -99,12 +99,22 @@ pub(crate) fn write_back_at(device: &Device, contents: &Contents, reclaimer: &Re
     missed.map_or(idle, |at| at.min(idle))
 }
 
-/// The last batch that a new pass would free.
-pub(super) fn end_of_run(config: &StoreConfig, Contents { index, wal, .. }: &Contents) -> u64 {
+/// The oldest batches, which one pass frees.
+#[derive(Default)]
+pub(super) struct Run {
+    /// The last of them.
+    pub(super) end: u64,
+    pub(super) wal_bytes: u64,
+    /// An estimate of the pages that they touch.
+    pub(super) pages: usize,
+}
+
+/// The run of a new pass.
+pub(super) fn next_run(config: &StoreConfig, Contents { index, wal, .. }: &Contents) -> Run {
     let limit = config.write_back_burst_bytes.min(wal.bytes / 4);
     let mut bytes = 0;
     let (mut pages, mut blocks) = (0, 0);
-    let mut end = 0;
+    let mut run = Run::default();
     for b in wal.batches() {
         bytes += b.used;
         pages += pages_in(index, b);
@@ -115,17 +125,28 @@ pub(super) fn end_of_run(config: &StoreConfig, Contents { index, wal, .. }: &Con
             .map(|r| usize::from(r.range.count))
             .sum::<usize>();
         let full = bytes > limit || pages > PASS_PAGES_MAX || blocks > PASS_BLOCKS_MAX;
-        if b.sequence > wal.durable() || (end > 0 && full) {
+        if b.sequence > wal.durable() || (run.end > 0 && full) {
             break;
         }
-        end = b.sequence;
+        run = Run {
+            end: b.sequence,
+            wal_bytes: bytes,
+            pages: pages.min(PASS_PAGES_MAX),
+        };
     }
-    end
+    run
+}
+
+/// How full the WAL is, from 0 at its threshold to 1 where writes wait. `None` below the threshold.
+pub(crate) fn wal_fill(config: &StoreConfig, wal: &Wal) -> Option<f64> {
+    let begins = wal_threshold(config, wal);
+    let room = wal.bytes.saturating_sub(wal.reserve + begins).max(1);
+    Some(wal.used().checked_sub(begins)? as f64 / room as f64)
 }
 
 /// The queue depth of write-back, which grows as the WAL fills.
 pub(crate) fn queue_depth(load: Load, config: &StoreConfig, wal: &Wal) -> u32 {
-    if load.updates_queued {
+    if load.updates_queued || load.quota_spent {
         return QUEUE_DEPTH_MAX;
     }
     let begins = wal_threshold(config, wal);
@@ -139,7 +160,7 @@ pub(crate) fn queue_depth(load: Load, config: &StoreConfig, wal: &Wal) -> u32 {
 /// The end of the current pacing pause. There is none while a request waits for write-back.
 #[inline]
 pub(crate) fn paused_until(load: Load, device: &Device) -> Option<Time> {
-    let is_awaited = load.updates_queued || load.slots_busy || !load.ready;
+    let is_awaited = load.updates_queued || load.quota_spent || load.slots_busy || !load.ready;
     device
         .pacer
         .paused_until(device.now)

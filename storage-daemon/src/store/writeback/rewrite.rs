@@ -21,7 +21,7 @@ use crate::store::contents::Contents;
 use crate::store::damage::{DATA_IN_PLACE, casts_doubt};
 use crate::store::device::Device;
 use crate::store::index::replica::{Fragments, Replica};
-use crate::store::index::sector_cache::{SectorCache, block_in};
+use crate::store::index::sector_cache::{SectorCache, block_in, data_page_in};
 use crate::store::index::{PAGE, PageKey, Rewrite};
 
 /// A logical page during its rewrite. Arrays are by block.
@@ -45,10 +45,15 @@ impl Draft {
         let (mut draft, mut sum) = (Self::default(), Fingerprint::default());
         for &fragment in fragments {
             let sector = cache.verified(fragment.physical).ok().flatten();
+            let owner = (replica.header.replica, key.chunk);
+            if fragments.len() == 1
+                && let Some(blocks) = sector.and_then(|bytes| data_page_in(bytes, owner, fragment))
+            {
+                draft.blocks = blocks;
+                return (draft, Fingerprint::of_blocks(key.block(0).block, &blocks));
+            }
             for index in bits(fragment.blocks) {
-                let read = sector.and_then(|bytes| {
-                    block_in(bytes, (replica.header.replica, key.chunk), fragment, index)
-                });
+                let read = sector.and_then(|bytes| block_in(bytes, owner, fragment, index));
                 sum = sum
                     + read.map_or(Fingerprint::UNKNOWN, |b| {
                         Fingerprint::of_block(key.block(index).block, &b)
@@ -161,7 +166,12 @@ impl Pass {
             }
         }
         self.has_packs |= !slots.is_empty();
-        let after = Fingerprint::of_blocks(key.block(0).block, &draft.blocks);
+        let first = key.block(0).block;
+        // With several fragments, `before` also covers hidden blocks.
+        let after = match old.len() == 1 && before != Fingerprint::UNKNOWN {
+            true => before.after_change(first, &stored, &draft.blocks),
+            false => Fingerprint::of_blocks(first, &draft.blocks),
+        };
         if plan.adopt.is_none()
             && plan.blocks.is_empty()
             && after == before

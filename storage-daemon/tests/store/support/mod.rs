@@ -313,7 +313,6 @@ pub fn config() -> StoreConfig {
         write_back_percent: 30,
         // A few completions: most discards meet other work.
         discard_after: Some(std::time::Duration::from_micros(50)),
-        merge_pause: std::time::Duration::from_micros(20),
         ..StoreConfig::default()
     }
 }
@@ -340,14 +339,11 @@ impl Harness {
     }
 
     /// With an even seed requests may come between any two pages of write-back. The seed also chooses
-    /// the sector size, and the format: of eight seeds, two keep 1, one allows 2, and five allow 3.
+    /// the format: of eight seeds, two keep 1, one allows 2, and five allow 3.
     pub fn start_with(mut config: StoreConfig, disk: TestDisk, boot: u8, seed: u64) -> Self {
         if seed.is_multiple_of(2) {
             config.write_back_slice_pages = 1;
             config.checkpoint_step_bytes = 1;
-        }
-        if seed % 3 == 1 {
-            config.sector_bytes = 512;
         }
         let now = Time(1_000_000);
         let mut store = Store::open(config, disk.current.length as u64, [boot; 16], now);

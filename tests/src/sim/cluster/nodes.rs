@@ -42,7 +42,7 @@ impl Cluster {
                     NetworkEventKind::Connected => {
                         self.engine(number, EngineEvent::PeerUp { peer })
                     }
-                    NetworkEventKind::Message(Frame::Reply(reply)) => {
+                    NetworkEventKind::Message(Frame::Reply(reply, _)) => {
                         self.engine(number, EngineEvent::PeerReply { peer, reply });
                     }
                     NetworkEventKind::Closed => {
@@ -98,14 +98,18 @@ impl Cluster {
         };
         match command {
             EngineCommand::Disk(command) => node.disk.submit(self.now, command),
-            EngineCommand::Reply { conn, reply } if conn.0 >= AUDIT => {
+            EngineCommand::Reply { conn, reply, .. } if conn.0 >= AUDIT => {
                 self.audit_replies.push(reply)
             }
-            EngineCommand::Reply { conn, reply } => {
+            EngineCommand::Reply {
+                conn,
+                reply,
+                window,
+            } => {
                 let net = NetId(conn.0);
                 let kept = node.fences.answer(conn, &reply);
                 if node.accepted.contains(&net) {
-                    let frame = Frame::Reply(reply);
+                    let frame = Frame::Reply(reply, window);
                     self.note(|| format!("n{number} -> c{} {}", net.0, frame.brief()));
                     self.send(net, End::Acceptor, frame);
                 }

@@ -303,7 +303,9 @@ impl Cluster {
                 let hello = hello(client.id, disk);
                 self.send(net, End::Connector, Frame::Request(hello));
             }
-            NetworkEventKind::Message(Frame::Reply(reply)) if link.state == LinkState::Greeting => {
+            NetworkEventKind::Message(Frame::Reply(reply, _))
+                if link.state == LinkState::Greeting =>
+            {
                 if matches!(reply.result, Ok(ReplyBody::Hello(_))) {
                     link.state = LinkState::Up;
                     self.session(host, SessionEvent::ReplicaUp { disk });
@@ -312,7 +314,10 @@ impl Cluster {
                     self.session(host, SessionEvent::ReplicaDown { disk });
                 }
             }
-            NetworkEventKind::Message(Frame::Reply(reply)) => {
+            NetworkEventKind::Message(Frame::Reply(reply, window)) => {
+                if reply.has_window() {
+                    client.advise(disk, window);
+                }
                 self.session(host, SessionEvent::Reply { disk, reply });
             }
             NetworkEventKind::Closed => {

@@ -10,7 +10,7 @@ use ashlar_platform::sim::{ConnectionId as NetId, End, NetworkEvent, NetworkEven
 use ashlar_proto::ids::ClientId;
 use ashlar_proto::ticket::PublicKey;
 use ashlar_proto::wire::{
-    HelloReply, PROTOCOL_VERSION_MIN, Reply, ReplyBody, Request, RequestBody,
+    HelloReply, PROTOCOL_VERSION_MIN, Reply, ReplyBody, Request, RequestBody, Window,
 };
 use metadata_raft::model::{Answer, LeaveSharing, OpenVolume, Operation, ShareVolume};
 use nbd_client::engine::{
@@ -209,7 +209,7 @@ impl Cluster {
                 let net = NetId(link);
                 let known = self.clients.get(&host).map(|c| c.doors.contains_key(&net));
                 if known == Some(true) {
-                    self.send(net, End::Acceptor, Frame::Reply(reply));
+                    self.send(net, End::Acceptor, Frame::Reply(reply, Window::UNLIMITED));
                 }
             }
             SessionCommand::HangUp { link } => {
@@ -243,7 +243,7 @@ impl Cluster {
                     self.session(host, SessionEvent::Sharer(SharerEvent::Gone { link }));
                 }
             }
-            NetworkEventKind::Connected | NetworkEventKind::Message(Frame::Reply(_)) => {}
+            NetworkEventKind::Connected | NetworkEventKind::Message(Frame::Reply(..)) => {}
         }
     }
 
@@ -272,7 +272,7 @@ impl Cluster {
                         challenge: None,
                     })),
                 };
-                self.send(net, End::Acceptor, Frame::Reply(reply));
+                self.send(net, End::Acceptor, Frame::Reply(reply, Window::UNLIMITED));
             }
             (Some((client, greeted)), RequestBody::Join(join)) => {
                 let id = request.id;

@@ -60,7 +60,7 @@ use self::space::Space;
 pub use self::space::{FreeSpace, reserve_of};
 use self::throttle::Throttle;
 use self::work::ChunkTask;
-use super::scheduler::{data_blocks, weight};
+use super::transfers::{data_blocks, weight};
 use crate::store::{PullBlock, ReplicaInfo, StoreError, StoreReply, StoreRequest};
 
 /// Chunks compared at a time.

@@ -11,7 +11,7 @@ use super::{
     LIMITS, Link, Local, PULL_APPLIES_MAX, PULL_CHUNKS_MAX, PULL_READS_MAX, Pull, PullCommand,
     Remote,
 };
-use crate::engine::rebuild::scheduler::{data_blocks, weight};
+use crate::engine::rebuild::transfers::{data_blocks, weight};
 use crate::store::{PullBlock, StoreRequest};
 
 impl Pull {

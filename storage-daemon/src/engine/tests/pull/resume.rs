@@ -72,14 +72,14 @@ fn a_pull_resumes_after_a_fence_dropped_its_queued_merges() {
     pair.target.answer().unwrap();
     pair.target.store().hold = true;
     pair.start();
-    assert!(pair.target.engine.transfers.are_waiting());
+    assert!(pair.target.engine.scheduler.has_backlog());
     pair.target.ask(1, E + 1, fence());
     pair.target.store().hold = false;
     let held = pair.target.store().held.len();
     pair.target.release(held);
     pair.pass(std::time::Duration::from_secs(1));
     pair.target.answer().unwrap();
-    assert!(!pair.target.engine.transfers.are_waiting());
+    assert!(!pair.target.engine.scheduler.has_backlog());
     assert_eq!(pair.resume(E + 1), Ok(ReplyBody::PullStart));
     pair.run();
     assert_eq!(pair.progress().state, PullState::Complete);

@@ -16,12 +16,12 @@
 mod page;
 
 use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
 
 use ashlar_platform::clock::Time;
 use bytes::Bytes;
 
 use super::copy::{CopyReads, read_next, read_pieces};
-use super::throttle::{next_step_at, step_pause};
 use crate::store::api::StoreCommand;
 use crate::store::contents::Contents;
 use crate::store::contents::sector_loader::{SECTORS_MAX, SectorLoader};
@@ -39,6 +39,9 @@ const BLOCKS_MAX: usize = 128;
 /// Merged pages after which write-back is requested. Erasures take little WAL space, but hold
 /// memory until then.
 const UNWRITTEN_MAX: usize = 8192;
+
+/// Retry delay for a page whose newest WAL batch is still in flight.
+const BATCH_PAUSE: Duration = Duration::from_millis(1);
 
 enum Step {
     Sectors(BTreeSet<u32>),
@@ -63,6 +66,8 @@ pub(crate) struct Coalescer {
     unwritten: usize,
     requested: u64,
     paused_until: Time,
+    /// A step has begun since the last tick.
+    has_stepped: bool,
 }
 
 impl Coalescer {
@@ -73,6 +78,16 @@ impl Coalescer {
     /// Signals that there may be new work.
     pub(crate) fn wake(&mut self) {
         self.any = true;
+    }
+
+    #[inline]
+    pub(super) fn on_tick(&mut self) {
+        self.has_stepped = false;
+    }
+
+    /// Whether the step waits for this sector block.
+    pub(crate) fn is_loading(&self, block: u32) -> bool {
+        matches!(&self.step, Some(Step::Sectors(missing)) if missing.contains(&block))
     }
 
     /// When the next step starts, unless it waits for another event.
@@ -97,6 +112,7 @@ impl Coalescer {
         if self
             .deadline(load, contents)
             .is_some_and(|at| at <= device.now)
+            && !std::mem::replace(&mut self.has_stepped, true)
         {
             if self.unwritten >= UNWRITTEN_MAX {
                 (self.requested, self.unwritten) = (contents.wal.request_write_back(), 0);
@@ -174,7 +190,7 @@ impl Coalescer {
                 Ok(merge) if merge.is_empty() => self.sectors_asked = 0,
                 Ok(merge) if merge.batch() > contents.wal.completed() => {
                     self.queue.push_back(key);
-                    self.paused_until = device.now.after(step_pause(&device.config));
+                    self.paused_until = device.now.after(BATCH_PAUSE);
                 }
                 Ok(merge) => {
                     self.sectors_asked = 0;
@@ -241,7 +257,6 @@ impl Coalescer {
             }
             merges.pop_front();
         }
-        self.paused_until = next_step_at(load, device, &contents.wal).unwrap_or(device.now);
     }
 
     /// Handles a loaded sector block.
