@@ -49,6 +49,28 @@ fn an_ambiguous_size_keeps_its_meaning_with_a_warning() {
 }
 
 #[test]
+fn a_weight_is_an_integer_from_1_to_1000() {
+    let c = Cluster::with_volumes(&["plain"]);
+    assert_eq!(c.json("volume show plain")["weight"], 100);
+    assert_eq!(
+        c.json("volume create db --size 1Gi --weight 500")["weight"],
+        500
+    );
+    assert_eq!(c.json("volume set db --weight 1000")["weight"], 1000);
+    c.run("volume set db --weight 0")
+        .exits(2)
+        .reports("1 to 1000");
+    for line in [
+        "volume label db ashlar.io/weight=high",
+        "volume create bad --size 1Gi --labels ashlar.io/weight=1001",
+    ] {
+        c.run(line).reports("1 to 1000");
+    }
+    assert_eq!(column(&c.json("volume ls"), "name"), ["db", "plain"]);
+    assert_eq!(c.json("volume show db")["weight"], 1000);
+}
+
+#[test]
 fn labels_cannot_control_the_terminal() {
     let c = Cluster::with_volumes(&["v"]);
     let value = "a\u{1b}[8m\nb\u{202e}c";

@@ -117,9 +117,23 @@ impl Metadata {
         }
         let request = attributes.modify(request_id(), &volume);
         let doing = format!("modify volume {}", volume.name);
-        let volume = self
+        let mut volume = self
             .ask(&doing, request, async |mut c, q| c.modify_volume(q).await)
             .await?;
+        // Last, because only the other changes can be refused.
+        if let Some(weight) = attributes.weight() {
+            let request = pb::SetVolumeLabelsRequest {
+                request_id: request_id(),
+                volume_id: volume.volume_id,
+                set: [weight.label()].into(),
+                remove: Vec::new(),
+            };
+            volume = self
+                .ask(&doing, request, async |mut c, q| {
+                    c.set_volume_labels(q).await
+                })
+                .await?;
+        }
         tracing::info!(volume = volume.name, ?attributes, "volume modified");
         Ok(volume)
     }

@@ -11,6 +11,7 @@ use ashlar_platform::telemetry;
 use ashlar_proto::ids::SnapshotId;
 use ashlar_proto::placement::Placement;
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::weight::Weight;
 use tonic::{Code, Status};
 
 use super::backups::Backup;
@@ -156,7 +157,7 @@ impl Wish {
             (fixed.replicas, fixed.min_replicas) = (None, None);
         }
         if !fixed.fits(&volume) {
-            return differs("placement, replica count or QoS limit");
+            return differs("placement, replica count, weight or QoS limit");
         }
         // Names in Kubernetes are for people, and the placement was compared; everything else of ours must agree.
         labels.retain(|key, _| key.starts_with("csi.ashlar.io/") && key != Placement::LABEL);
@@ -373,6 +374,7 @@ impl Wish {
         let placement = attributes.placement.unwrap_or_default();
         let mut labels = self.parameters.labels(&self.csi_name);
         labels.extend(placement.label());
+        labels.extend(attributes.weight().map(Weight::label));
         let request = pb::CreateVolumeRequest {
             source: self.source.map(Source::asked),
             request_id: request_id(),

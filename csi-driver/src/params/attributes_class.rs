@@ -11,13 +11,14 @@ use ashlar_platform::input::size::Convention;
 use ashlar_proto::limits::{BURST_SECONDS_MAX, Limits};
 use ashlar_proto::placement::Placement;
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::weight::Weight;
 
 use crate::error::{Error, Result};
 
 /// The parameters, for messages.
 pub const ACCEPTED: &str = "replicas (1 to 5), minReplicas (1 to replicas), placement (spread or local), readIops \
      and writeIops (requests per second), readBandwidth and writeBandwidth (bytes per second, \
-     as in 100Mi), burstSeconds (1 to 3600); 0 or none removes a QoS limit";
+     as in 100Mi), burstSeconds (1 to 3600), weight (1 to 1000); 0 or none removes a QoS limit";
 
 const REPLICAS: &str = "replicas";
 const MIN_REPLICAS: &str = "minReplicas";
@@ -27,6 +28,7 @@ const WRITE_IOPS: &str = "writeIops";
 const READ_BANDWIDTH: &str = "readBandwidth";
 const WRITE_BANDWIDTH: &str = "writeBandwidth";
 const BURST_SECONDS: &str = "burstSeconds";
+const WEIGHT: &str = "weight";
 
 /// Most replicas.
 const REPLICAS_MAX: u32 = 5;
@@ -45,6 +47,7 @@ pub struct Attributes {
     read_bandwidth: Option<u64>,
     write_bandwidth: Option<u64>,
     burst_seconds: Option<u32>,
+    weight: Option<Weight>,
 }
 
 impl Attributes {
@@ -96,6 +99,7 @@ impl Attributes {
             READ_BANDWIDTH => self.read_bandwidth = Some(limit(quantity, BYTES)?),
             WRITE_BANDWIDTH => self.write_bandwidth = Some(limit(quantity, BYTES)?),
             BURST_SECONDS => self.burst_seconds = Some(count(BURST_SECONDS_MAX)?),
+            WEIGHT => self.weight = Weight::new(count(Weight::MAX.get())?),
             _ => return Ok(false),
         }
         Ok(true)
@@ -125,6 +129,7 @@ impl Attributes {
             read_bandwidth: self.read_bandwidth.or(others.read_bandwidth),
             write_bandwidth: self.write_bandwidth.or(others.write_bandwidth),
             burst_seconds: self.burst_seconds.or(others.burst_seconds),
+            weight: self.weight.or(others.weight),
         }
     }
 
@@ -144,6 +149,7 @@ impl Attributes {
             read_bandwidth: left(self.read_bandwidth, others.read_bandwidth),
             write_bandwidth: left(self.write_bandwidth, others.write_bandwidth),
             burst_seconds: left(self.burst_seconds, others.burst_seconds),
+            weight: left(self.weight, others.weight),
         }
     }
 
@@ -159,6 +165,11 @@ impl Attributes {
         (!limits.is_none()).then(|| limits.normal().into())
     }
 
+    /// The weight, if they name one.
+    pub(crate) fn weight(&self) -> Option<Weight> {
+        self.weight
+    }
+
     /// Whether a volume is as they say.
     pub fn fits(&self, volume: &pb::Volume) -> bool {
         fn same<T: PartialEq>(wanted: Option<T>, known: T) -> bool {
@@ -169,6 +180,7 @@ impl Attributes {
         same(self.replicas, volume.replicas)
             && same(self.min_replicas, volume.min_replicas)
             && same(self.placement, placement)
+            && same(self.weight, Weight::of_label(volume.labels.get(Weight::LABEL)))
             && same(self.read_iops, known.read_iops)
             && same(self.write_iops, known.write_iops)
             && same(self.read_bandwidth, known.read_bytes_per_second)
@@ -278,6 +290,7 @@ mod tests {
             ("writeBandwidth", "Mi", "as in 100Mi"),
             ("writeBandwidth", "99999999999Ti", "as in 100Mi"),
             ("burstSeconds", "0", "1 to 3600"),
+            ("weight", "1001", "1 to 1000"),
             ("placement", "near", "spread, local"),
             ("pool", "fast", "replicas (1 to 5)"),
         ] {

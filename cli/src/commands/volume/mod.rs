@@ -13,9 +13,12 @@ mod space;
 mod usage;
 mod view;
 
+use std::collections::HashMap;
+
 use ashlar_platform::input::labels::Labels;
 use ashlar_platform::os::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::weight::Weight;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
@@ -72,7 +75,7 @@ pub enum VolumeCommand {
     Export(image::ExportArgs),
     /// Make a clone independent of its source by copying the shared data in the background
     Flatten(clone::FlattenArgs),
-    /// Change the QoS limits, placement or replica count of a volume, which may be in use
+    /// Change the weight, QoS limits, placement or replica count of a volume, which may be in use
     Set(modify::SetArgs),
     /// Change the volume labels that schedules and `volume usage --by` use
     Label(modify::LabelArgs),
@@ -125,6 +128,9 @@ pub struct CreateArgs {
     groups: Option<u32>,
     #[command(flatten)]
     limits: modify::LimitArgs,
+    /// Set the volume's share of a busy disk, from 1 to 1000 [default: 100]
+    #[arg(long, value_name = "N")]
+    weight: Option<Weight>,
     /// Place one replica on this node if possible
     #[arg(long, value_name = "NODE")]
     preferred_node: Option<String>,
@@ -170,6 +176,8 @@ async fn create(args: &CreateArgs, context: &mut Context) -> Result<()> {
         None if source.is_some() => String::new(),
         None => pool::only_one(context).await?,
     };
+    let mut labels: HashMap<String, String> = Labels::collect(&args.labels);
+    labels.extend(args.weight.map(Weight::label));
     let request = pb::CreateVolumeRequest {
         request_id: request_id(),
         name: args.name.clone(),
@@ -178,7 +186,7 @@ async fn create(args: &CreateArgs, context: &mut Context) -> Result<()> {
         replicas: args.replicas.unwrap_or(0),
         min_replicas: args.min_replicas.unwrap_or(0),
         groups: args.groups.unwrap_or(0),
-        labels: Labels::collect(&args.labels),
+        labels,
         preferred_node: args.preferred_node.clone().unwrap_or_default(),
         source,
         limits: args.limits.of_new(),

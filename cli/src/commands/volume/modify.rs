@@ -8,6 +8,7 @@ use ashlar_platform::os::random::request_id;
 use ashlar_proto::limits::Limits;
 use ashlar_proto::placement::Placement;
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::weight::Weight;
 use clap::Args;
 use serde::Serialize;
 
@@ -46,6 +47,9 @@ pub struct SetArgs {
     volume: String,
     #[command(flatten)]
     limits: LimitArgs,
+    /// Set the volume's share of a busy disk, from 1 to 1000. A new volume has 100
+    #[arg(long, value_name = "N")]
+    weight: Option<Weight>,
     /// Set the replica count. New replicas are built in the background
     #[arg(long, value_name = "N")]
     replicas: Option<u32>,
@@ -162,7 +166,7 @@ pub async fn set(args: &SetArgs, context: &mut Context) -> Result<()> {
         min_replicas: args.min_replicas,
         placement: placement.into(),
     };
-    if request == pb::ModifyVolumeRequest::default() {
+    if request == pb::ModifyVolumeRequest::default() && args.weight.is_none() {
         return Err(CliError::usage("no changes specified")
             .hint("list the settings with `ashlar volume set --help`"));
     }
@@ -170,16 +174,32 @@ pub async fn set(args: &SetArgs, context: &mut Context) -> Result<()> {
     request.request_id = request_id();
     request.volume_id = volume.volume_id;
     let doing = format!("update volume {:?}", volume.name);
-    let volume = context
+    let mut volume = context
         .metadata
         .call(&doing, request, async |mut c, q| c.modify_volume(q).await)
         .await?;
+    // Last, because only the other changes can be refused.
+    if let Some(weight) = args.weight {
+        let request = pb::SetVolumeLabelsRequest {
+            request_id: request_id(),
+            volume_id: volume.volume_id,
+            set: [weight.label()].into(),
+            remove: Vec::new(),
+        };
+        volume = context
+            .metadata
+            .call(&doing, request, async |mut c, q| {
+                c.set_volume_labels(q).await
+            })
+            .await?;
+    }
     let sentence = format!(
-        "updated volume {}: {} replica(s), minimum {} for writes; placement: {}; QoS limits: {}",
+        "updated volume {}: {} replica(s), minimum {} for writes; placement: {}; weight: {}; QoS limits: {}",
         volume.name,
         volume.replicas,
         volume.min_replicas,
         Placement::of_label(volume.labels.get(Placement::LABEL)).name(),
+        Weight::of_label(volume.labels.get(Weight::LABEL)),
         LimitsView::text(LimitsView::of(&volume).as_ref())
     );
     context.output.done(&VolumeView::new(&volume), &sentence)

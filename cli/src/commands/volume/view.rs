@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::weight::Weight;
 use serde::Serialize;
 
 use super::clone::{self, FlattenView, ParentView};
@@ -74,6 +75,7 @@ pub struct VolumeView {
     health_reason: Option<String>,
     replicas: u32,
     min_replicas: u32,
+    weight: u32,
     limits: Option<modify::LimitsView>,
     groups: usize,
     replicas_in_sync: usize,
@@ -129,6 +131,7 @@ impl VolumeView {
             health_reason: reason.filter(|reason| !reason.is_empty()),
             replicas: volume.replicas,
             min_replicas: volume.min_replicas,
+            weight: Weight::of_label(volume.labels.get(Weight::LABEL)).get(),
             limits: modify::LimitsView::of(volume),
             groups: volume.groups.len(),
             replicas_in_sync: in_sync,
@@ -312,6 +315,7 @@ pub async fn show(name: &str, context: &mut Context) -> Result<()> {
                 view.replicas, view.min_replicas
             ),
         ),
+        ("Weight", view.weight.to_string()),
         ("QoS limits", modify::LimitsView::text(view.limits.as_ref())),
         ("In sync", view.in_sync_text()),
         ("Groups", view.groups.to_string()),

@@ -463,7 +463,11 @@ fn replicas_and_limits_come_from_both_classes_and_change_together() {
     };
     world.runtime.block_on(async {
         let mut controller = world.driver.controller();
-        let mut request = create("a", GIB, &[("replicas", "2"), ("readIops", "100")]);
+        let mut request = create(
+            "a",
+            GIB,
+            &[("replicas", "2"), ("readIops", "100"), ("weight", "400")],
+        );
         request.mutable_parameters = map(&[("readIops", "200"), ("writeBandwidth", "10Mi")]);
         let volume = id(controller
             .create_volume(request.clone())
@@ -493,6 +497,7 @@ fn replicas_and_limits_come_from_both_classes_and_change_together() {
         let all = [
             ("replicas", "4"),
             ("readIops", "300"),
+            ("weight", "5"),
             ("placement", "local"),
         ];
         let refused = controller.controller_modify_volume(modify(&all)).await;
@@ -502,7 +507,9 @@ fn replicas_and_limits_come_from_both_classes_and_change_together() {
         assert_eq!(shown["replicas"], 2);
         assert_eq!(shown["limits"]["read_iops"], 200);
         assert!(shown["labels"]["csi.ashlar.io/placement"].is_null());
+        assert_eq!(shown["weight"], 400);
         let all = [
+            ("weight", "50"),
             ("replicas", "3"),
             ("readIops", "none"),
             ("placement", "local"),
@@ -514,6 +521,7 @@ fn replicas_and_limits_come_from_both_classes_and_change_together() {
             assert_eq!(shown["replicas"], 3);
             assert_eq!(shown["min_replicas"], 2);
             assert!(shown["limits"]["read_iops"].is_null(), "{shown}");
+            assert_eq!(shown["weight"], 50);
             assert_eq!(shown["labels"]["csi.ashlar.io/placement"], "local");
             assert_eq!(shown["limits"]["write_bytes_per_second"], 10 * MIB);
         }

@@ -1,4 +1,4 @@
-//! Online changes of a volume's QoS limits, replica count and `min_replicas`.
+//! Online changes of a volume's weight, QoS limits, replica count and `min_replicas`.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use std::time::{Duration, Instant};
@@ -123,6 +123,37 @@ fn clients_that_share_a_volume_get_together_what_its_limits_allow() {
         (write(&exports[0]) > WRITES * 0.9).then_some(())
     });
     for export in exports {
+        assert!(export.stop().success());
+    }
+}
+
+#[test]
+fn a_weight_reaches_every_disk_and_contending_volumes_keep_their_data() {
+    if !have(&["fio"]) {
+        return;
+    }
+    let cluster = cluster();
+    cluster.volume("w", "64MiB", 3);
+    let exports = ["v", "w"].map(|volume| Export::start(&cluster, volume));
+    cluster.ok(&["volume", "set", "v", "--weight", "400"]);
+    let disks_told = || {
+        let path = |n| cluster.dir().join(format!("logs/daemon-{n}.log"));
+        let logs = [1, 2, 3].map(|n| std::fs::read_to_string(path(n)).unwrap());
+        let told = logs.iter().filter(|log| log.contains("has a new weight"));
+        told.count()
+    };
+    wait_until("the weight", LIMIT, || (disks_told() == 3).then_some(()));
+    let job = |export: &Export| ["--name=job".to_owned(), format!("--uri={}", export.uri())];
+    let common = "--ioengine=nbd --thread --rw=randwrite --bsrange=4k-1m --iodepth=32 --size=64m \
+                  --verify=crc32c --verify_fatal=1 --verify_state_save=0";
+    let jobs = exports.each_ref().map(job).concat();
+    let jobs = jobs.iter().map(String::as_str);
+    run_ok(
+        "fio",
+        &common.split_whitespace().chain(jobs).collect::<Vec<_>>(),
+    );
+    for (volume, export) in ["v", "w"].into_iter().zip(exports) {
+        assert_eq!(cluster.replica_states(volume), ["in-sync"; 3]);
         assert!(export.stop().success());
     }
 }
