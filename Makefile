@@ -10,7 +10,7 @@ CLUSTER = $(TARGET)/debug/ashlar-kubernetes --tools "$$(.ci/install-go-tools.sh 
 CONTENDERS = --baseline $(TARGET)/baseline $$([ ! -d $(TARGET)/ceph ] || echo --ceph $(TARGET)/ceph)
 
 .DEFAULT_GOAL := help
-.PHONY: help build install uninstall deb demo check test test-long docs sim fuzz chaos kubernetes conformance kubernetes-setup bench bench-quick bench-setup bench-csi bench-backups images fmt clean-dev
+.PHONY: help build install uninstall deb demo check test test-long docs sim fuzz chaos kubernetes conformance kubernetes-setup bench bench-quick bench-setup bench-counts bench-csi bench-backups images fmt clean-dev
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 15
@@ -68,8 +68,9 @@ kubernetes-setup: build
 	$(CARGO) build --locked -p ashlar-kubernetes
 	@.ci/kubernetes.sh $(BIN) >/dev/null
 
-bench: bench-setup ## Run all benchmarks, against Ceph, qemu-nbd and release 0.1.0, with results in bench/out
+bench: bench-setup ## Run all benchmarks, against Ceph, qemu-nbd and the previous release, with results in bench/out
 	@$(BIN)/ashlar-bench run $(CONTENDERS)
+	@for size in 512 4096; do $(BIN)/ashlar-bench compare --quick --rounds 3 --loop-sector-size $$size || exit; done
 
 bench-quick: bench-setup ## Run short benchmarks, whose figures are only rough
 	@$(BIN)/ashlar-bench run --quick $(CONTENDERS)
@@ -78,6 +79,12 @@ bench-setup: build
 	@.ci/install-tools.sh demo
 	@.ci/install-ceph.sh $(TARGET)/ceph
 	@.ci/build-old-release.sh $(TARGET)/baseline release
+
+bench-counts: build ## Count the instructions per request, against the previous release; needs micromamba
+	@.ci/install-tools.sh
+	@.ci/install-conda.sh $(TARGET)/valgrind valgrind=3.27
+	@.ci/build-old-release.sh $(TARGET)/baseline release
+	@$(BIN)/ashlar-bench counts --baseline $(TARGET)/baseline --valgrind $(TARGET)/valgrind/bin
 
 bench-csi: build ## Benchmark the CSI driver with 1,000 volumes
 	@$(BIN)/ashlar-bench csi

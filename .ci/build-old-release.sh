@@ -1,19 +1,21 @@
 #!/bin/sh
-# Builds the binaries of release 0.1.0. Quick when they exist.
+# Builds the binaries of an earlier release. Quick when they exist.
 # Usage: .ci/build-old-release.sh DIRECTORY [debug|release]
-#   debug: unoptimized, for the upgrade test; release: with that release's own profile, for benchmarks
+#   debug: the first release, unoptimized, for the upgrade test
+#   release: the previous release, with its own profile, for benchmarks
 set -eu
 destination=$(realpath -m "${1:?usage: build-old-release.sh DIRECTORY [debug|release]}")
 cd "$(dirname "$0")/.."
-commit=e1278642
 profile=${2:-debug}
 case $profile in
 debug)
+    commit=e1278642
     stamp=$commit
     export RUSTC_WRAPPER="$PWD/.ci/unoptimized-rustc.sh"
     set --
     ;;
 release)
+    commit=cb8b4488
     stamp=$commit-release
     set -- --release
     ;;
@@ -22,7 +24,7 @@ esac
 
 [ "$(cat "$destination/.stamp" 2>/dev/null)" != "$stamp" ] || exit 0
 if ! git cat-file -e "$commit^{commit}"; then
-    echo "cannot build release 0.1.0: commit $commit is missing; run git fetch --unshallow" >&2
+    echo "cannot build the earlier release: commit $commit is missing; run git fetch --unshallow" >&2
     exit 1
 fi
 source=$(mktemp -d)

@@ -19,8 +19,8 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 use scenarios::{
-    backups, compare, costs, csi, demo, multi_attach, neighbours, overhead, rebuild, scale,
-    snapshots, speed,
+    backups, compare, costs, counts, csi, demo, fairness, multi_attach, neighbours, overhead,
+    rebuild, scale, snapshots, speed, sustained,
 };
 
 /// Run the Ashlar demo and benchmarks
@@ -38,9 +38,9 @@ enum Command {
     /// checks pass
     Demo(demo::DemoArgs),
     /// Run `compare` on disk and on tmpfs, measure memory and failover, then run all other
-    /// benchmarks except `costs` and `backups`
+    /// benchmarks except `costs`, `counts` and `backups`
     Run(speed::RunArgs),
-    /// Compare I/O performance and CPU cost with raw files, qemu-nbd, Ceph RBD and release 0.1.0
+    /// Compare I/O performance and CPU cost with raw files, qemu-nbd, Ceph RBD and an earlier release
     Compare(compare::CompareArgs),
     /// Measure CSI latency while creating, publishing, listing, unpublishing and deleting volumes
     Csi(csi::CsiArgs),
@@ -49,6 +49,12 @@ enum Command {
     /// Measure rebuild and scrub throughput, and client IOPS after a node failure
     #[command(visible_alias = "rebuild")]
     Healing(report::Options),
+    /// Measure a database's commit rate beside bulk writers and background work, without QoS limits
+    Fairness(report::Options),
+    /// Plot ten minutes of random writes on disks that are 80 % full
+    Sustained(report::Options),
+    /// Count the instructions, system calls, context switches and device requests per 4 KiB request
+    Counts(counts::CountsArgs),
     /// Measure the latency of a quiet volume next to a noisy neighbour, with and without QoS limits
     Neighbours(report::Options),
     /// Measure I/O performance and failover time on the secondary of a multi-attach volume
@@ -71,6 +77,9 @@ fn main() -> ExitCode {
         Command::Csi(args) => csi::run(&args),
         Command::Snapshots(args) => snapshots::run(&args),
         Command::Healing(options) => rebuild::run(&options),
+        Command::Fairness(options) => fairness::run(&options),
+        Command::Sustained(options) => sustained::run(&options),
+        Command::Counts(args) => counts::run(&args),
         Command::Neighbours(options) => neighbours::run(&options),
         Command::Sharing(options) => multi_attach::run(&options),
         Command::Overhead(options) => overhead::run(&options),

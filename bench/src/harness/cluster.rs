@@ -14,6 +14,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::harness::programs::Programs;
 use crate::host::disk_idle;
+use crate::host::loop_device::LoopDevice;
 
 /// First bytes of every NBD server.
 const NBD_MAGIC: &[u8; 8] = b"NBDMAGIC";
@@ -109,6 +110,8 @@ pub struct Cluster {
     /// Collector that whatever is started sends traces to.
     traces: Option<String>,
     keep: bool,
+    /// The loop devices that its disks are on, if any.
+    devices: Vec<LoopDevice>,
 }
 
 impl Cluster {
@@ -163,6 +166,7 @@ impl Cluster {
             sockets: directory.join("run/node-1"),
             traces: None,
             keep: true,
+            devices: Vec::new(),
         };
         cluster.ashlar(&["dev", "down", "--purge"])?;
         let mut arguments = vec!["dev", "up"];
@@ -182,6 +186,22 @@ impl Cluster {
         self.traces = traces.map(str::to_owned);
         self.ashlar(&["dev", "up"])?;
         Ok(())
+    }
+
+    /// Restarts the cluster with each disk file behind a loop device.
+    pub fn move_to_loop_devices(&mut self, sector_bytes: u32) -> Result<()> {
+        self.ashlar(&["dev", "down"])?;
+        let disks: Vec<_> = std::fs::read_dir(self.directory.join("disks"))?.collect();
+        for disk in disks {
+            self.devices
+                .push(LoopDevice::replace(&disk?.path(), sector_bytes)?);
+        }
+        self.ashlar(&["dev", "up"]).map(drop)
+    }
+
+    /// Runs an `ashlar` command whose arguments contain no spaces.
+    pub fn run(&self, line: &str) -> Result<Value> {
+        self.ashlar(&Vec::from_iter(line.split(' ')))
     }
 
     /// A client of the metadata, connected.
@@ -278,6 +298,14 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         let stopped = self.ashlar(&["dev", "down"]);
+        // Links to detached devices would later lead to somebody else's.
+        let links = std::fs::read_dir(self.directory.join("disks"))
+            .into_iter()
+            .flatten()
+            .flatten();
+        for link in links.filter(|entry| entry.path().is_symlink()) {
+            let _ = std::fs::remove_file(link.path());
+        }
         let left = stopped.and_then(|_| match self.keep {
             true => Ok(()),
             false => Ok(std::fs::rename(

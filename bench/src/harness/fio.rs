@@ -120,6 +120,38 @@ pub struct Job {
     pub write: Direction,
 }
 
+impl Job {
+    /// Reads and writes together. The percentiles are those of the more frequent direction.
+    pub fn both_directions(&self) -> Direction {
+        let (read, write) = (&self.read, &self.write);
+        let total_ios = read.total_ios + write.total_ios;
+        let time = |d: &Direction| d.lat_ns.mean * d.total_ios as f64;
+        let frequent = if read.total_ios > write.total_ios {
+            read
+        } else {
+            write
+        };
+        Direction {
+            total_ios,
+            iops: read.iops + write.iops,
+            bw_bytes: read.bw_bytes + write.bw_bytes,
+            lat_ns: Latency {
+                mean: (time(read) + time(write)) / total_ios.max(1) as f64,
+                ..Latency::default()
+            },
+            clat_ns: frequent.clat_ns.clone(),
+        }
+    }
+}
+
+/// The options of a job on a target. `rest` contains no spaces within an option.
+pub fn job(target: &Target, rest: &str) -> Vec<String> {
+    let mut options = target.options();
+    options.push("--name=job".to_owned());
+    options.extend(rest.split(' ').map(str::to_owned));
+    options
+}
+
 #[derive(Deserialize)]
 struct Output {
     jobs: Vec<Job>,

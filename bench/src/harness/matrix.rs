@@ -31,7 +31,7 @@ pub struct Job {
 }
 
 /// All jobs, in the order in which they run.
-pub const JOBS: [Job; 7] = [
+pub const JOBS: [Job; 8] = [
     Job::new("write-4k-1", "randwrite", "4k", 1),
     Job::new("write-4k-32", "randwrite", "4k", 32),
     Job::new("read-4k-1", "randread", "4k", 1),
@@ -42,6 +42,7 @@ pub const JOBS: [Job; 7] = [
         flush_after: 1,
         ..Job::new("write-flush-4k-1", "randwrite", "4k", 1)
     },
+    Job::new("mixed-4k-32", "randrw", "4k", 32),
 ];
 
 /// Those that a disk runs on three files at once, too: what three replicas ask of it.
@@ -78,7 +79,7 @@ impl Job {
 
     /// Whether its writes go through Ashlar's WAL.
     pub fn is_small_write(&self) -> bool {
-        self.rw == WARM.rw
+        self.rw == WARM.rw || self.rw == "randrw"
     }
 
     fn options(&self, target: &Target, bytes: u64, seconds: u64) -> Vec<String> {
@@ -92,6 +93,7 @@ impl Job {
             format!("--runtime={seconds}"),
             "--time_based".into(),
             "--norandommap".into(),
+            "--rwmixread=70".into(),
         ]);
         let flush_after = self.flush_after;
         if flush_after > 0 {
@@ -145,11 +147,7 @@ impl Job {
         let jobs = fio::run(directory, self.id, &self.options(target, bytes, seconds))?;
         let busy = machine::busy_seconds()? - busy;
         let job = jobs.first().context("fio reported no job")?;
-        let direction = if self.is_read() {
-            &job.read
-        } else {
-            &job.write
-        };
+        let direction = &job.both_directions();
         anyhow::ensure!(direction.total_ios > 0, "{}: fio completed no I/O", self.id);
         let copies = target.copies();
         let iops = direction.iops / copies;

@@ -36,26 +36,39 @@ impl Programs {
         Ok(path)
     }
 
+    /// Fills the empty `directory` with the same build, whose daemons and clients serve under a
+    /// `launcher`, a shell command that must keep their pid.
+    pub fn with_launcher(&self, launcher: &str, directory: &Path) -> Result<Self> {
+        let serve =
+            |name| format!(r#"[ "$1" != serve ] || exec {launcher} "${{0%/*}}/real/{name}" "$@""#);
+        let wrappers = ["storage-daemon", "nbd-client"].map(|name| (name, serve(name)));
+        self.wrapped(&wrappers, directory)
+    }
+
     /// Fills the empty `directory` with the same build, whose daemons get `--cache-mib`.
     ///
     /// `ashlar dev` of release 0.1.0 cannot pass that flag. It starts the `storage-daemon` beside
     /// its own resolved path, so it is copied next to a wrapper.
     pub fn with_cache(&self, mib: u64, directory: &Path) -> Result<Self> {
+        let prelude = format!(r#"[ "$1" != serve ] || set -- "$@" --cache-mib={mib}"#);
+        self.wrapped(&[("storage-daemon", prelude)], directory)
+    }
+
+    /// The same build, in which each named binary is a script that begins with a line of shell.
+    fn wrapped(&self, preludes: &[(&str, String)], directory: &Path) -> Result<Self> {
         fs::copy(self.path("ashlar")?, directory.join("ashlar"))
             .with_context(|| format!("cannot copy ashlar to {}", directory.display()))?;
-        for name in ["metadata-raft", "nbd-client"] {
-            symlink(self.path(name)?, directory.join(name))?;
-        }
         symlink(&self.0, directory.join("real"))?;
-        let wrapper = directory.join("storage-daemon");
-        let script = format!(
-            r#"#!/bin/sh
-[ "$1" != serve ] || set -- "$@" --cache-mib={mib}
-exec "${{0%/*}}/real/storage-daemon" "$@"
-"#
-        );
-        fs::write(&wrapper, script)?;
-        fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755))?;
+        for name in ["metadata-raft", "nbd-client", "storage-daemon"] {
+            let path = directory.join(name);
+            let Some((_, prelude)) = preludes.iter().find(|(wrapped, _)| *wrapped == name) else {
+                symlink(self.path(name)?, path)?;
+                continue;
+            };
+            let script = format!("#!/bin/sh\n{prelude}\nexec \"${{0%/*}}/real/{name}\" \"$@\"\n");
+            fs::write(&path, script)?;
+            fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
+        }
         Ok(Self(directory.to_owned()))
     }
 }

@@ -3,4 +3,5 @@
 pub mod cpu_steal;
 pub mod disk_idle;
 pub mod disk_stall;
+pub mod loop_device;
 pub mod tmpfs;

@@ -3,8 +3,10 @@
 pub mod backups;
 pub mod compare;
 pub mod costs;
+pub mod counts;
 pub mod csi;
 pub mod demo;
+pub mod fairness;
 pub mod multi_attach;
 pub mod neighbours;
 pub mod overhead;
@@ -12,6 +14,7 @@ pub mod rebuild;
 pub mod scale;
 pub mod snapshots;
 pub mod speed;
+pub mod sustained;
 
 /// The longest I/O stalls: when a process dies, and when a node becomes unreachable.
 const STALL_DEATH_SECONDS_MAX: f64 = 0.5;

@@ -43,7 +43,10 @@ impl Ashlar {
             "--preallocate",
             "--ready-timeout=120",
         ];
-        let cluster = Cluster::measured_with(programs, work, name, &options)?;
+        let mut cluster = Cluster::measured_with(programs, work, name, &options)?;
+        if let Some(sector_bytes) = plan.loop_sector_bytes {
+            cluster.move_to_loop_devices(sector_bytes)?;
+        }
         cluster.ashlar(&["pool", "create", "main"])?;
         let size = format!("--size={}", plan.bytes);
         cluster.ashlar(&["volume", "create", VOLUME, "--replicas=3", &size])?;

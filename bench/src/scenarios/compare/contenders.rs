@@ -17,6 +17,7 @@ use crate::harness::fio::Target;
 use crate::harness::matrix::{self, Job, Measurement};
 use crate::harness::programs::Programs;
 use crate::host::disk_idle;
+use crate::host::loop_device::LoopDevice;
 
 const RAW_FILE: &str = "raw.img";
 /// Daemons that together use less of a core have finished their background work.
@@ -36,7 +37,7 @@ pub enum Contender {
     Qemu,
     /// librbd, with three replicas over TCP.
     Ceph,
-    /// Release 0.1.0, with three replicas over unix sockets.
+    /// An earlier release, with three replicas over unix sockets.
     Baseline,
     /// This build, likewise.
     Ashlar,
@@ -99,7 +100,7 @@ impl<'a> Contenders<'a> {
         };
         precondition(Contender::Raw, &Target::File(work.join(RAW_FILE)))?;
         precondition(Contender::Thrice, &Target::Thrice)?;
-        let qemu = Qemu::start(work)?;
+        let qemu = Qemu::start(work, plan)?;
         let ceph = settings.ceph.as_ref();
         let ceph = ceph
             .map(|packages| start_ceph(packages, plan, work))
@@ -157,8 +158,8 @@ impl<'a> Contenders<'a> {
         }
         let before = processes.iter().map(|(_, pid)| Sample::take(*pid));
         let before: Vec<Sample> = before.collect::<Result<_>>()?;
-        let result = job.run(&target, plan.bytes, plan.seconds, work)?;
-        let operations = result.iops * plan.seconds as f64;
+        let result = job.run(&target, plan.bytes, plan.seconds_of(job), work)?;
+        let operations = result.iops * plan.seconds_of(job) as f64;
         let mut threads = Vec::new();
         for ((process, pid), before) in processes.into_iter().zip(before) {
             threads.push((process, Sample::take(pid)?.since(&before, operations)));
@@ -241,11 +242,17 @@ fn start_ceph(packages: &Packages, plan: Plan, work: &Path) -> Result<Ceph> {
 struct Qemu {
     target: Target,
     _server: Server,
+    _device: Option<LoopDevice>,
     _sockets: TempDir,
 }
 
 impl Qemu {
-    fn start(work: &Path) -> Result<Self> {
+    fn start(work: &Path, plan: Plan) -> Result<Self> {
+        let file = work.join(RAW_FILE);
+        let device = plan
+            .loop_sector_bytes
+            .map(|bytes| LoopDevice::attach(&file, bytes));
+        let device = device.transpose()?;
         let sockets = tempfile::tempdir()?;
         let socket = sockets.path().join("qemu.sock");
         // With O_DIRECT, native AIO was faster than io_uring and threads.
@@ -257,7 +264,7 @@ impl Qemu {
             "--shared=8".into(),
             format!("--socket={}", socket.display()),
             "--export-name=raw".into(),
-            work.join(RAW_FILE).display().to_string(),
+            (device.as_ref().map_or(&*file, LoopDevice::path).display()).to_string(),
         ];
         let program = Path::new("qemu-nbd");
         let mut server = Server::start(program, &arguments, &work.join("qemu-nbd.log"))
@@ -267,6 +274,7 @@ impl Qemu {
         Ok(Self {
             target: Target::Nbd { socket, export },
             _server: server,
+            _device: device,
             _sockets: sockets,
         })
     }

@@ -1,4 +1,4 @@
-//! The I/O comparison: the same fio jobs on Ashlar, its first release, Ceph RBD, qemu-nbd and raw
+//! The I/O comparison: the same fio jobs on Ashlar, an earlier release, Ceph RBD, qemu-nbd and raw
 //! files, all on one file system.
 //!
 //! Invariants:
@@ -86,7 +86,10 @@ pub fn run(args: &CompareArgs) -> Result<bool> {
     let memory = memory.transpose()?;
     let directory = memory.as_ref().map_or(&*work, |memory| memory.path());
     let report = measure(settings, plan, directory, |_| Ok(Vec::new()))?;
-    let name = format!("compare-{}.json", medium.name());
+    let name = match plan.loop_sector_bytes {
+        Some(bytes) => format!("compare-{}-loop-{bytes}.json", medium.name()),
+        None => format!("compare-{}.json", medium.name()),
+    };
     report::conclude(
         &settings.options,
         &name,

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use ashlar_bench::machine;
+use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, value_parser};
 use serde::Serialize;
 
@@ -30,6 +31,13 @@ pub struct Settings {
     /// Duration of each job on each device, in seconds [default: 8, quick: 3]
     #[arg(long, value_parser = value_parser!(u64).range(1..))]
     seconds: Option<u64>,
+    /// Duration of 4 KiB writes at depth 32, which a WAL absorbs at first [default: 30, quick: as
+    /// other jobs]
+    #[arg(long, value_parser = value_parser!(u64).range(1..))]
+    sustained_seconds: Option<u64>,
+    /// Put Ashlar's disks and qemu-nbd's file behind loop devices with this sector size. Needs root
+    #[arg(long, value_name = "512|4096", value_parser = PossibleValuesParser::new(["512", "4096"]).try_map(|size| size.parse::<u32>()))]
+    loop_sector_size: Option<u32>,
     /// Number of rounds [default: 3, quick: 1]
     #[arg(long)]
     rounds: Option<u32>,
@@ -42,8 +50,7 @@ pub struct Settings {
     /// WAL of each disk [default: a quarter of the working set, at most 2048]
     #[arg(long, value_parser = value_parser!(u64).range(16..=2048))]
     wal_mib: Option<u64>,
-    /// Compare with the optimized binaries of release 0.1.0 in this directory. The CPU targets
-    /// need them
+    /// Compare with the optimized binaries of an earlier release in this directory
     #[arg(long, value_name = "DIR", value_parser = Programs::at)]
     pub baseline: Option<Programs>,
     /// Compare with Ceph RBD, from Debian's packages unpacked in this directory
@@ -88,6 +95,8 @@ pub struct Plan {
     pub quick: bool,
     pub medium: Medium,
     pub seconds: u64,
+    pub sustained_seconds: u64,
+    pub loop_sector_bytes: Option<u32>,
     pub rounds: u32,
     /// The working set.
     pub bytes: u64,
@@ -117,11 +126,14 @@ impl Settings {
         let osd_bytes = disk_bytes.max(bytes + OSD_SPARE_BYTES);
         let clusters = u64::from(!self.only_baselines) + u64::from(self.baseline.is_some());
         let replica_bytes = clusters * disk_bytes + u64::from(self.ceph.is_some()) * osd_bytes;
+        let seconds = self.seconds.unwrap_or(if quick { 3 } else { 8 });
         Plan {
             load_average: machine::load_average(),
             quick,
             medium,
-            seconds: self.seconds.unwrap_or(if quick { 3 } else { 8 }),
+            seconds,
+            sustained_seconds: (self.sustained_seconds).unwrap_or(if quick { seconds } else { 30 }),
+            loop_sector_bytes: self.loop_sector_size,
             rounds: self.rounds.unwrap_or(if quick { 1 } else { 3 }).max(1),
             bytes,
             disk_bytes,
@@ -157,6 +169,14 @@ impl Settings {
 }
 
 impl Plan {
+    /// How long a job runs.
+    pub fn seconds_of(&self, job: &Job) -> u64 {
+        match job.id {
+            "write-4k-32" => self.sustained_seconds,
+            _ => self.seconds,
+        }
+    }
+
     fn cached_percent(&self) -> u64 {
         (100 * self.cache_mib * MIB * DATA_PER_CACHE_BYTE / self.bytes).min(100)
     }
@@ -166,10 +186,14 @@ impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "On {}: {} round(s) of {} s on {} MiB, of which the sector cache covers {} %; WAL of {} MiB",
+            "On {}{}: {} round(s) of {} s ({} s for sustained writes) on {} MiB, of which the sector cache covers {} %; WAL of {} MiB",
             self.medium.name(),
+            (self.loop_sector_bytes).map_or_else(String::new, |bytes| format!(
+                ", through loop devices with {bytes}-byte sectors"
+            )),
             self.rounds,
             self.seconds,
+            self.sustained_seconds,
             self.bytes / MIB,
             self.cached_percent(),
             self.wal_bytes / MIB
@@ -204,7 +228,7 @@ mod tests {
 
     #[test]
     fn the_sides_of_a_target_alternate() {
-        let settings = settings(&["--only-targets", "--jobs=write-4k-1,read-1m-8"]);
+        let settings = settings(&["--only-targets", "--jobs=write-4k-1,read-4k-1"]);
         let order = |round| -> Vec<Contender> {
             JOBS.iter()
                 .flat_map(|job| settings.order(job, round))

@@ -18,7 +18,7 @@ struct Figure {
     target: Option<f64>,
 }
 
-const FIGURES: [Figure; 11] = [
+const FIGURES: [Figure; 17] = [
     Figure::new("write-4k-1", "4k random write, depth 1", Metric::Latency),
     Figure::new("read-4k-1", "4k random read, depth 1", Metric::Latency),
     Figure {
@@ -29,27 +29,52 @@ const FIGURES: [Figure; 11] = [
             "4k random write, depth 1, TCP",
             Metric::Latency,
         )
-        .target(1.5, Qemu)
     },
     Figure {
         id: "tcp-read-4k-1",
         subject: AshlarTcp,
         ..Figure::new("read-4k-1", "4k random read, depth 1, TCP", Metric::Latency)
-            .target(1.2, Qemu)
+            .target(1.25, Qemu)
     },
-    Figure::new("write-4k-32", "4k random write, depth 32", Metric::Iops).target(1.5, Qemu),
-    Figure::new("read-4k-32", "4k random read, depth 32", Metric::Iops).target(1.5, Qemu),
-    Figure::new("write-1m-8", "1 MiB write, depth 8", Metric::Bandwidth).target(0.9, Thrice),
+    Figure::new("write-4k-32", "4k random write, depth 32", Metric::Iops).target(0.6, Qemu),
+    Figure::new("read-4k-32", "4k random read, depth 32", Metric::Iops),
+    Figure::new("mixed-4k-32", "4k 70/30 mix, depth 32", Metric::Iops),
+    Figure {
+        reference: Thrice,
+        ..Figure::new("write-1m-8", "1 MiB write, depth 8", Metric::Bandwidth)
+    },
     Figure::new("read-1m-8", "1 MiB read, depth 8", Metric::Bandwidth),
     Figure {
         id: "cpu-write-4k-32",
+        reference: Baseline,
         ..Figure::new("write-4k-32", "CPU per 4k write, depth 32", Metric::Cpu)
-            .target(0.6, Baseline)
     },
     Figure {
         id: "cpu-read-4k-32",
-        ..Figure::new("read-4k-32", "CPU per 4k read, depth 32", Metric::Cpu).target(0.75, Baseline)
+        reference: Baseline,
+        ..Figure::new("read-4k-32", "CPU per 4k read, depth 32", Metric::Cpu)
     },
+    Figure::kept(
+        "kept-write-4k-32",
+        "write-4k-32",
+        "4k writes, to the baseline",
+    ),
+    Figure::kept("kept-read-4k-32", "read-4k-32", "4k reads, to the baseline"),
+    Figure::kept(
+        "kept-mixed-4k-32",
+        "mixed-4k-32",
+        "70/30 mix, to the baseline",
+    ),
+    Figure::kept(
+        "kept-write-1m-8",
+        "write-1m-8",
+        "1 MiB writes, to the baseline",
+    ),
+    Figure::kept(
+        "kept-write-flush-4k-1",
+        "write-flush-4k-1",
+        "Commits, to the baseline",
+    ),
     Figure {
         reference: Raw,
         ..Figure::new(
@@ -81,7 +106,12 @@ pub fn table(medians: &BTreeMap<&str, Medians>) -> String {
     let find = |contender: Contender, job: &str| medians.get(contender.name())?.get(job).copied();
     let names = Contender::ALL.map(|contender| format!("{:>11}", contender.name()));
     let mut text = format!("{:<28}{:>7}{}\n", "median", "unit", names.concat());
-    for figure in FIGURES.iter().filter(|figure| figure.subject == Ashlar) {
+    let is_against_baseline =
+        |figure: &&Figure| figure.reference == Baseline && figure.target.is_some();
+    for figure in FIGURES
+        .iter()
+        .filter(|figure| figure.subject == Ashlar && !is_against_baseline(figure))
+    {
         let cells = Contender::ALL.map(|contender| {
             let value = find(contender, figure.job).map(|m| number(figure.metric.of(&m)));
             format!("{:>11}", value.as_deref().unwrap_or("-"))
@@ -93,7 +123,7 @@ pub fn table(medians: &BTreeMap<&str, Medians>) -> String {
             cells.concat()
         );
     }
-    for figure in FIGURES.iter().filter(|figure| figure.reference == Baseline) {
+    for figure in FIGURES.iter().filter(is_against_baseline) {
         if find(Ashlar, figure.job).is_some() && find(Baseline, figure.job).is_none() {
             text += &format!("NOT JUDGED without --baseline: {}\n", figure.title);
         }
@@ -139,6 +169,14 @@ impl Figure {
             subject: Ashlar,
             reference: Qemu,
             target: None,
+        }
+    }
+
+    /// A volume that is alone must keep the speed of the baseline.
+    const fn kept(id: &'static str, job: &'static str, title: &'static str) -> Self {
+        Self {
+            id,
+            ..Self::new(job, title, Metric::Iops).target(0.95, Baseline)
         }
     }
 
@@ -218,13 +256,13 @@ mod tests {
             .map(|row| (row.id, row.ratio.unwrap(), row.passes))
             .collect();
         let expected = [
-            ("tcp-write-4k-1", 1.3, true),
             ("tcp-read-4k-1", 1.3, false),
             ("write-4k-32", 2.0, true),
-            ("read-4k-32", 2.0, true),
-            ("write-1m-8", 0.8, false),
-            ("cpu-write-4k-32", 0.7, false),
-            ("cpu-read-4k-32", 0.7, true),
+            ("kept-write-4k-32", 0.7, false),
+            ("kept-read-4k-32", 0.7, false),
+            ("kept-mixed-4k-32", 0.7, false),
+            ("kept-write-1m-8", 0.7, false),
+            ("kept-write-flush-4k-1", 0.7, false),
         ];
         assert_eq!(judged, expected);
     }

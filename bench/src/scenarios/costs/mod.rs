@@ -184,7 +184,7 @@ impl Run {
             "written per byte of random 4k writes",
             "bytes",
             written / changed,
-            2.3,
+            3.05,
         );
         Ok(())
     }

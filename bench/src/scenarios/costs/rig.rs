@@ -53,7 +53,7 @@ impl Rig {
     }
 
     pub fn ashlar(&self, line: &str) -> Result<Value> {
-        self.cluster.ashlar(&Vec::from_iter(line.split(' ')))
+        self.cluster.run(line)
     }
 
     /// Repeats a command until its output satisfies a condition.

@@ -12,11 +12,12 @@ use clap::Args;
 use serde::Serialize;
 
 use crate::host::tmpfs;
-use crate::report::{self, Row, chart, table};
+use crate::report::{self, Options, Row, chart, table};
 use crate::scenarios::compare::ashlar::Ashlar;
 use crate::scenarios::compare::plan::{Medium, Plan, Settings};
 use crate::scenarios::{
-    compare, csi, multi_attach, neighbours, overhead, rebuild, scale, snapshots,
+    compare, csi, fairness, multi_attach, neighbours, overhead, rebuild, scale, snapshots,
+    sustained,
 };
 
 /// A higher load before the start gets a warning.
@@ -51,6 +52,8 @@ struct Further {
     snapshots: snapshots::Report,
     healing: rebuild::Report,
     sharing: multi_attach::Report,
+    fairness: fairness::Report,
+    sustained: sustained::Report,
     neighbours: neighbours::Report,
     overhead: overhead::Report,
     scale: scale::Report,
@@ -58,7 +61,8 @@ struct Further {
 
 impl Further {
     /// One after the other; says how long each took.
-    fn measure(quick: bool, work: &Path) -> Result<Self> {
+    fn measure(options: &Options, work: &Path) -> Result<Self> {
+        let quick = options.quick;
         Ok(Self {
             csi: timed(|| csi::measure(&csi::Size::of_bench(quick), work))?,
             snapshots: timed(|| {
@@ -67,6 +71,8 @@ impl Further {
             })?,
             healing: timed(|| rebuild::measure(rebuild::Size::of_bench(quick), work))?,
             sharing: timed(|| multi_attach::measure(multi_attach::Size::of_bench(quick), work))?,
+            fairness: timed(|| fairness::measure(quick, work))?,
+            sustained: timed(|| sustained::measure(options, work))?,
             neighbours: timed(|| neighbours::measure(neighbours::Size::of_bench(quick), work))?,
             overhead: timed(|| overhead::measure(overhead::Size::of_bench(quick), work))?,
             scale: timed(|| scale::measure(scale::Size::of_bench(quick)))?,
@@ -79,6 +85,8 @@ impl Further {
             self.snapshots.rows(),
             self.healing.rows(),
             self.sharing.rows(),
+            self.fairness.rows(),
+            self.sustained.rows(),
             self.neighbours.rows(),
             self.overhead.rows(),
             self.scale.rows(),
@@ -86,12 +94,13 @@ impl Further {
         .concat()
     }
 
-    fn tables(&self) -> [String; 7] {
+    fn tables(&self) -> [String; 8] {
         [
             self.csi.table(),
             self.snapshots.table(),
             self.healing.table(),
             self.sharing.table(),
+            self.fairness.table(),
             self.neighbours.table(),
             self.overhead.table(),
             self.scale.table(),
@@ -157,7 +166,7 @@ impl Results {
             Err(error) => println!("SKIPPED the comparison on tmpfs: {error:#}"),
         }
         if !settings.only_baselines && !args.only_speed {
-            let further = Further::measure(plan.quick, work)?;
+            let further = Further::measure(&settings.options, work)?;
             self.disk.rows.extend(further.rows());
             self.further = Some(further);
         }
