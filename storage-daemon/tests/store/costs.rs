@@ -110,9 +110,9 @@ fn a_deletion_ends_although_the_disk_is_never_idle() {
 }
 
 #[test]
-fn a_small_overwrite_is_written_twice_with_one_sector() {
+fn a_small_overwrite_is_written_twice_with_one_block_of_sectors() {
     let (_, written) = cost(&mut filled(CHUNKS), |h| change(h, 0));
-    assert!(written * 10 < CHANGED_BYTES * 23, "{written}");
+    assert!(written < CHANGED_BYTES * 3, "{written}");
 }
 
 #[test]

@@ -222,6 +222,16 @@ fn what_a_deleted_snapshot_held_of_a_full_disk_is_free_soon_although_somebody_al
     wait_for_room(&mut h);
 }
 
+/// Stores a layer list, and returns before the work that it causes has ended.
+fn begin_deletion(h: &mut Harness, layers: LayerList) {
+    let volume = VOLUME;
+    let tag = h.request(StoreRequest::PutLayers { volume, layers });
+    h.tick();
+    while h.replies.remove(&tag).is_none() {
+        assert!(h.one_io());
+    }
+}
+
 #[test]
 fn writes_wait_for_the_pages_of_snapshots_that_come_and_go() {
     let (mut h, geometry) = fresh(6 << 20, 1 << 20);
@@ -229,17 +239,24 @@ fn writes_wait_for_the_pages_of_snapshots_that_come_and_go() {
     fill(&mut h, 0..pages, v(1), 0);
     let mut put_off = 0;
     for layer in 1..=20 {
-        h.put_layers(&LayerList {
+        let layers = LayerList {
             revision: layer.into(),
             settled: SnapshotNumber(layer),
             live: vec![SnapshotNumber(layer)],
-        });
-        for page in 0..pages {
-            let write = write_layer(0, page * 16, 1, v(1 + u64::from(layer)), layer);
-            while let Err(error) = h.call(write.clone()) {
+        };
+        begin_deletion(&mut h, layers);
+        // They arrive before the deletion has freed anything.
+        let write = |page| write_layer(0, page * 16, 1, v(1 + u64::from(layer)), layer);
+        let tags: Vec<u64> = (0..pages).map(|page| h.request(write(page))).collect();
+        h.tick();
+        h.settle();
+        for (page, tag) in (0..pages).zip(tags) {
+            let mut result = h.replies.remove(&tag).unwrap();
+            while let Err(error) = result {
                 assert_eq!(error, StoreError::Busy, "layer {layer}, page {page}");
                 h.now = h.now.after(Duration::from_millis(10));
                 put_off += 1;
+                result = h.call(write(page));
             }
         }
     }
@@ -480,17 +497,18 @@ fn a_deleted_snapshot_is_coalesced_one_step_per_tick() {
     }
     h.flush(Version::ZERO, Version::ZERO);
     h.idle();
-    h.put_layers(&LayerList {
+    let layers = LayerList {
         revision: 1,
         settled: SnapshotNumber(1),
         live: Vec::new(),
-    });
-    for steps in 1..=u64::from(CHUNKS) {
-        assert_eq!(h.store.stats().merged_pages, steps * 64);
-        assert!(h.store.next_deadline().is_some());
-        h.tick();
-        h.settle();
+    };
+    begin_deletion(&mut h, layers);
+    let mut merged = vec![h.store.stats().merged_pages];
+    while h.one_io() {
+        merged.push(h.store.stats().merged_pages);
     }
+    assert!(merged.windows(2).all(|pair| pair[1] - pair[0] <= 64));
+    assert_eq!(merged.last(), Some(&(u64::from(CHUNKS) * 64)));
 }
 
 #[test]

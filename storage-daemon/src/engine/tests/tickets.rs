@@ -73,7 +73,7 @@ impl Client {
         rig.ask(conn, 0, RequestBody::Hello(hello));
         let answer = rig.answer();
         let Ok(ReplyBody::Hello(HelloReply {
-            version: 2,
+            version: PROTOCOL_VERSION_MAX,
             challenge: Some(Challenge { nonce, .. }),
             ..
         })) = answer

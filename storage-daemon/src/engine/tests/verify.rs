@@ -52,6 +52,7 @@ fn one_is_under_way_at_a_time_and_a_fence_does_not_wait_for_the_others() {
     assert_eq!(rig.engine.store.held.len(), 1);
     let higher = rig.ask(2, 6, fence());
     rig.release(1);
+    rig.tick();
     assert_eq!(
         rig.answers(),
         [
