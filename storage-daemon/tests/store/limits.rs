@@ -222,21 +222,13 @@ fn what_a_deleted_snapshot_held_of_a_full_disk_is_free_soon_although_somebody_al
     wait_for_room(&mut h);
 }
 
-/// Stores a layer list, and returns before the work that it causes has ended.
-fn begin_deletion(h: &mut Harness, layers: LayerList) {
-    let volume = VOLUME;
-    let tag = h.request(StoreRequest::PutLayers { volume, layers });
-    h.tick();
-    while h.replies.remove(&tag).is_none() {
-        assert!(h.one_io());
-    }
-}
-
 #[test]
 fn writes_wait_for_the_pages_of_snapshots_that_come_and_go() {
     let (mut h, geometry) = fresh(6 << 20, 1 << 20);
     let pages = geometry.page_count / 3;
     fill(&mut h, 0..pages, v(1), 0);
+    let mut h = Harness::start_with(config(), h.shutdown(), 1, 2);
+    h.settle();
     let mut put_off = 0;
     for layer in 1..=20 {
         let layers = LayerList {
@@ -244,19 +236,16 @@ fn writes_wait_for_the_pages_of_snapshots_that_come_and_go() {
             settled: SnapshotNumber(layer),
             live: vec![SnapshotNumber(layer)],
         };
-        begin_deletion(&mut h, layers);
-        // They arrive before the deletion has freed anything.
-        let write = |page| write_layer(0, page * 16, 1, v(1 + u64::from(layer)), layer);
-        let tags: Vec<u64> = (0..pages).map(|page| h.request(write(page))).collect();
-        h.tick();
-        h.settle();
-        for (page, tag) in (0..pages).zip(tags) {
-            let mut result = h.replies.remove(&tag).unwrap();
-            while let Err(error) = result {
+        let volume = VOLUME;
+        h.call_beside_coalescing(StoreRequest::PutLayers { volume, layers })
+            .unwrap();
+        for page in 0..pages {
+            let write = write_layer(0, page * 16, 1, v(1 + u64::from(layer)), layer);
+            while let Err(error) = h.call_beside_coalescing(write.clone()) {
                 assert_eq!(error, StoreError::Busy, "layer {layer}, page {page}");
                 h.now = h.now.after(Duration::from_millis(10));
+                h.one_io();
                 put_off += 1;
-                result = h.call(write(page));
             }
         }
     }
@@ -502,7 +491,9 @@ fn a_deleted_snapshot_is_coalesced_one_step_per_tick() {
         settled: SnapshotNumber(1),
         live: Vec::new(),
     };
-    begin_deletion(&mut h, layers);
+    let volume = VOLUME;
+    h.call_beside_coalescing(StoreRequest::PutLayers { volume, layers })
+        .unwrap();
     let mut merged = vec![h.store.stats().merged_pages];
     while h.one_io() {
         merged.push(h.store.stats().merged_pages);

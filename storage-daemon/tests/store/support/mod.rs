@@ -419,6 +419,31 @@ impl Harness {
         self.step(StoreEvent::Disk(completion));
     }
 
+    /// Like [`Self::call`], while the scheduler delays coalescing as long as anything else can run.
+    pub fn call_beside_coalescing(
+        &mut self,
+        request: StoreRequest,
+    ) -> Result<StoreReply, StoreError> {
+        let tag = self.request(request);
+        loop {
+            self.tick();
+            if let Some(reply) = self.replies.remove(&tag) {
+                return reply;
+            }
+            let is_delayed = |command: &DiskCommand| {
+                matches!(command, DiskCommand::Read { token, .. }
+                    if self.store.job_of(*token) == Some(Job::Coalesce))
+            };
+            let mut commands = self.disk.in_flight.iter();
+            if let Some(at) = commands.position(|(command, _)| !is_delayed(command)) {
+                let completion = self.disk.complete_at(at);
+                self.step(StoreEvent::Disk(completion));
+            } else {
+                assert!(self.advance(), "no answer to {tag}");
+            }
+        }
+    }
+
     fn is_due(&self) -> bool {
         self.store.next_deadline().is_some_and(|at| at <= self.now)
     }
