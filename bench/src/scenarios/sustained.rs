@@ -123,17 +123,18 @@ impl Report {
                 .margin(10)
                 .x_label_area_size(35)
                 .y_label_area_size(65)
-                .build_cartesian_2d(0..values.len(), 0.0..top)
+                .build_cartesian_2d(0.0..values.len() as f64, 0.0..top)
                 .map_err(failed)?;
             let mut mesh = chart.configure_mesh();
-            mesh.max_light_lines(0)
+            mesh.light_line_style(TRANSPARENT)
+                .x_label_formatter(&|value| format!("{value:.0}"))
                 .y_labels(6)
                 .y_label_formatter(&|value| format!("{value:.0}"));
             mesh.x_desc("Seconds")
                 .y_desc(title)
                 .draw()
                 .map_err(failed)?;
-            let line = LineSeries::new(values.into_iter().enumerate(), RGBColor(40, 90, 160));
+            let line = LineSeries::new((0u32..).map(f64::from).zip(values), RGBColor(40, 90, 160));
             chart.draw_series(line).map_err(failed)?;
         }
         root.present().map_err(failed)
@@ -182,6 +183,20 @@ pub fn measure(options: &Options, work: &Path) -> Result<Report> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ten_minutes_are_plotted() -> Result<()> {
+        let sample = |second: u32| Sample {
+            time_ms: (second * 1000).into(),
+            value: 1e6,
+            direction: 1,
+        };
+        let samples: Vec<Sample> = (0..600).map(sample).collect();
+        let file = tempfile::NamedTempFile::new()?;
+        Report::of(0, &samples, 600).draw(file.path())?;
+        assert!(std::fs::read_to_string(file.path())?.contains("<polyline"));
+        Ok(())
+    }
 
     #[test]
     fn a_stall_shows_as_an_empty_second_and_a_long_write() {
