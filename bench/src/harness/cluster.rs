@@ -298,7 +298,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         let stopped = self.ashlar(&["dev", "down"]);
-        // Links to detached devices would later lead to somebody else's.
+        // The kernel reuses the names of detached loop devices, so no link may outlive them.
         let links = std::fs::read_dir(self.directory.join("disks"))
             .into_iter()
             .flatten()

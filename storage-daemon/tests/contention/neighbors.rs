@@ -87,40 +87,32 @@ fn a_quiet_database_costs_little(hardware: Hardware) {
 /// It takes no windows and splits no writes, but the disk still bounds what it has in flight.
 #[test]
 fn a_client_of_an_older_release_is_scheduled_too() {
-    let mut world = World::new(Setup {
+    let setup = Setup {
         protocol: 2,
         ..CLOUD.into()
-    });
-    let [bulk, database] = [0, 1].map(|host| world.create_full(HOSTS[host], 64 * MIB, 3));
-    let alone = world.alone(database, COMMITS);
-    world.begin(bulk, LARGE_WRITES);
-    world.begin(database, COMMITS);
-    let beside = world.measure();
-    let mut figures = Figures::default();
-    figures.at_least(
-        "commits",
-        beside[database].per_second / alone.per_second,
-        0.1,
-    );
-    figures.at_least("neighbor, MiB/s", beside[bulk].per_second, 60.0);
-    figures.check();
+    };
+    both_keep(setup, None, 0.1, 60.0);
 }
 
 #[test]
 fn a_higher_weight_buys_a_database_more_commits() {
-    let mut world = World::new(SATA);
+    both_keep(SATA.into(), Some(1000), 0.7, 5.0);
+}
+
+/// Checks the relative commit rate of a database with this weight, and its neighbor's MiB/s.
+fn both_keep(setup: Setup, weight: Option<u32>, commits_min: f64, neighbor_min: f64) {
+    let mut world = World::new(setup);
     let [bulk, database] = [0, 1].map(|host| world.create_full(HOSTS[host], 64 * MIB, 3));
     let alone = world.alone(database, COMMITS);
-    world.set_weights(&[(database, 1000)]);
+    if let Some(weight) = weight {
+        world.set_weights(&[(database, weight)]);
+    }
     world.begin(bulk, LARGE_WRITES);
     world.begin(database, COMMITS);
     let beside = world.measure();
     let mut figures = Figures::default();
-    figures.at_least(
-        "commits",
-        beside[database].per_second / alone.per_second,
-        0.7,
-    );
-    figures.at_least("neighbor, MiB/s", beside[bulk].per_second, 5.0);
+    let commits = beside[database].per_second / alone.per_second;
+    figures.at_least("commits", commits, commits_min);
+    figures.at_least("neighbor, MiB/s", beside[bulk].per_second, neighbor_min);
     figures.check();
 }
