@@ -5,6 +5,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use crate::rpc::metadata::Volume;
+
 /// A weight from 1 to 1000.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Weight(u16);
@@ -23,6 +25,10 @@ impl Weight {
     /// The highest weight.
     pub const MAX: Self = Self(1000);
 
+    /// The error for a response without the requested weight. An older leader skips that field.
+    pub const IGNORED: &str =
+        "the metadata leader is too old to set a weight; finish the upgrade, then try again";
+
     /// The weight, if `value` is in range.
     pub fn new(value: u32) -> Option<Self> {
         let value = u16::try_from(value).ok()?;
@@ -39,9 +45,22 @@ impl Weight {
         value.and_then(|v| v.parse().ok()).unwrap_or(Self::DEFAULT)
     }
 
+    /// Whether a volume has this weight.
+    pub fn is_in(self, volume: &Volume) -> bool {
+        self == Self::of_label(volume.labels.get(Self::LABEL))
+    }
+
     /// The label that gives a volume this weight.
     pub fn label(self) -> (String, String) {
         (Self::LABEL.to_owned(), self.to_string())
+    }
+}
+
+impl TryFrom<u32> for Weight {
+    type Error = WeightError;
+
+    fn try_from(value: u32) -> Result<Self, WeightError> {
+        Self::new(value).ok_or(WeightError)
     }
 }
 

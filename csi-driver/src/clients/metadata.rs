@@ -15,6 +15,7 @@ use ashlar_platform::telemetry::carry;
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::rpc::metadata::metadata_client::MetadataClient;
+use ashlar_proto::weight::Weight;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
@@ -117,22 +118,17 @@ impl Metadata {
         }
         let request = attributes.modify(request_id(), &volume);
         let doing = format!("modify volume {}", volume.name);
-        let mut volume = self
+        let volume = self
             .ask(&doing, request, async |mut c, q| c.modify_volume(q).await)
             .await?;
-        // Last, because only the other changes can be refused.
-        if let Some(weight) = attributes.weight() {
-            let request = pb::SetVolumeLabelsRequest {
-                request_id: request_id(),
-                volume_id: volume.volume_id,
-                set: [weight.label()].into(),
-                remove: Vec::new(),
-            };
-            volume = self
-                .ask(&doing, request, async |mut c, q| {
-                    c.set_volume_labels(q).await
-                })
-                .await?;
+        if attributes
+            .weight()
+            .is_some_and(|weight| !weight.is_in(&volume))
+        {
+            return Err(Error::Precondition(format!(
+                "cannot {doing}: {}",
+                Weight::IGNORED
+            )));
         }
         tracing::info!(volume = volume.name, ?attributes, "volume modified");
         Ok(volume)

@@ -180,7 +180,7 @@ impl Attributes {
         same(self.replicas, volume.replicas)
             && same(self.min_replicas, volume.min_replicas)
             && same(self.placement, placement)
-            && same(self.weight, Weight::of_label(volume.labels.get(Weight::LABEL)))
+            && self.weight.is_none_or(|weight| weight.is_in(volume))
             && same(self.read_iops, known.read_iops)
             && same(self.write_iops, known.write_iops)
             && same(self.read_bandwidth, known.read_bytes_per_second)
@@ -203,6 +203,7 @@ impl Attributes {
             replicas: self.replicas,
             min_replicas: self.min_replicas,
             placement: placement.into(),
+            weight: self.weight.filter(|w| !w.is_in(volume)).map(Weight::get),
         }
     }
 }
@@ -257,6 +258,7 @@ mod tests {
             replicas: Some(3),
             min_replicas: Some(2),
             placement: pb::Placement::Local.into(),
+            weight: None,
         };
         assert_eq!(request, expected);
         let volume = pb::Volume {

@@ -165,8 +165,9 @@ pub async fn set(args: &SetArgs, context: &mut Context) -> Result<()> {
         replicas: args.replicas,
         min_replicas: args.min_replicas,
         placement: placement.into(),
+        weight: args.weight.map(Weight::get),
     };
-    if request == pb::ModifyVolumeRequest::default() && args.weight.is_none() {
+    if request == pb::ModifyVolumeRequest::default() {
         return Err(CliError::usage("no changes specified")
             .hint("list the settings with `ashlar volume set --help`"));
     }
@@ -174,24 +175,15 @@ pub async fn set(args: &SetArgs, context: &mut Context) -> Result<()> {
     request.request_id = request_id();
     request.volume_id = volume.volume_id;
     let doing = format!("update volume {:?}", volume.name);
-    let mut volume = context
+    let volume = context
         .metadata
         .call(&doing, request, async |mut c, q| c.modify_volume(q).await)
         .await?;
-    // Last, because only the other changes can be refused.
-    if let Some(weight) = args.weight {
-        let request = pb::SetVolumeLabelsRequest {
-            request_id: request_id(),
-            volume_id: volume.volume_id,
-            set: [weight.label()].into(),
-            remove: Vec::new(),
-        };
-        volume = context
-            .metadata
-            .call(&doing, request, async |mut c, q| {
-                c.set_volume_labels(q).await
-            })
-            .await?;
+    if args.weight.is_some_and(|weight| !weight.is_in(&volume)) {
+        return Err(CliError::error(format!(
+            "cannot {doing}: {}",
+            Weight::IGNORED
+        )));
     }
     let sentence = format!(
         "updated volume {}: {} replica(s), minimum {} for writes; placement: {}; weight: {}; QoS limits: {}",

@@ -131,6 +131,7 @@ impl Operation {
             Self::CreateLimited(..) => 51,
             Self::CloneLimited(..) => 52,
             Self::ModifyPlaced(..) => 53,
+            Self::ModifyWeighted(..) => 54,
             Self::LabelVolume(_) => 95,
             Self::MigrateVolume { .. } => 75,
             Self::EndMigration { .. } => 76,
@@ -328,8 +329,13 @@ fn execute(state: &mut State, operation: &Operation) -> Response {
         Operation::SetTicketPolicy(policy) => state.set_ticket_policy(*policy),
         Operation::Restore(step) => state.restore_step(step),
         Operation::RaiseLevel { level, release } => Ok(state.raise_level(*level, release)),
-        Operation::ModifyVolume(modify) => state.modify_volume(modify, None),
-        Operation::ModifyPlaced(modify, placement) => state.modify_volume(modify, Some(*placement)),
+        Operation::ModifyVolume(modify) => state.modify_volume(modify, None, None),
+        Operation::ModifyPlaced(modify, placement) => {
+            state.modify_volume(modify, Some(*placement), None)
+        }
+        Operation::ModifyWeighted(modify, placement, weight) => {
+            state.modify_volume(modify, *placement, Some(*weight))
+        }
         Operation::LabelVolume(change) => state.label_volume(change),
         Operation::MigrateVolume {
             volume,

@@ -1,9 +1,9 @@
-//! Online changes of a volume's QoS limits, placement and replica counts.
+//! Online changes of a volume's QoS limits, weight, placement and replica counts.
 //!
 //! Invariants:
 //! - A command applies all of its changes or none.
-//! - Limits and placement keep the epoch. Other changes get a new one, which the primary sends to
-//!   the replicas before relying on it (R0).
+//! - Limits, weight and placement keep the epoch. Other changes get a new one, which the primary
+//!   sends to the replicas before relying on it (R0).
 //! - A new replica starts empty and is rebuilt (R7).
 //! - An in-sync replica is removed only if all remaining ones are in sync. They have every
 //!   acknowledged write, because until it learns of the change the primary writes to a superset.
@@ -16,6 +16,7 @@
 use ashlar_proto::ids::{ClientId, DiskId, Epoch, ReplicaState, VolumeId};
 use ashlar_proto::limits::Limits;
 use ashlar_proto::placement::Placement;
+use ashlar_proto::weight::Weight;
 
 use crate::model::command::{Answer, ModifyVolume, Response};
 use crate::model::refusal::Refusal;
@@ -40,6 +41,7 @@ impl State {
         &mut self,
         modify: &ModifyVolume,
         placement: Option<Placement>,
+        weight: Option<u32>,
     ) -> Response {
         let volume = self.require_volume(modify.volume)?.clone();
         let known = self.limits(volume.id);
@@ -67,6 +69,12 @@ impl State {
         if let Some(placement) = placement {
             next.place(placement);
             validate::labels("placement", &next.labels)?;
+        }
+        if let Some(weight) = weight {
+            let weight =
+                Weight::try_from(weight).map_err(|why| Refusal::invalid(why.to_string()))?;
+            next.labels.extend([weight.label()]);
+            validate::labels("weight", &next.labels)?;
         }
         if next == *volume && limits == known {
             return Ok(Answer::Volume(volume));

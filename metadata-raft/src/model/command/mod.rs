@@ -474,6 +474,8 @@ pub enum Operation {
     RetakePoint(MirrorId, ClientId, ReserveSnapshots),
     /// Records a scheduled run's check of its backups (J11).
     RecordVerification(ScheduleId, super::Verification),
+    /// [`Self::ModifyVolume`] that also sets the weight, and optionally the placement.
+    ModifyWeighted(ModifyVolume, Option<Placement>, u32),
 }
 
 impl Operation {
@@ -587,6 +589,7 @@ impl Operation {
             Self::ReplaceNode { .. } => REPLACE_NODE_LEVEL,
             Self::CloseToReturn { .. } => super::HANDOVER_LEVEL,
             Self::SetDeparture { .. } => super::DEPARTURE_LEVEL,
+            Self::ModifyWeighted(..) => volume::WEIGHT_LEVEL,
         }
     }
 }

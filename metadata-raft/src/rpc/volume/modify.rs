@@ -1,4 +1,4 @@
-//! RPCs that change a volume's QoS limits, placement, replica count and labels.
+//! RPCs that change a volume's QoS limits, weight, placement, replica count and labels.
 //!
 //! Invariant: an attached volume loses an in-sync replica only while all writes are flushed and
 //! held. This reserves a snapshot number (docs/internals/snapshots.md, S2) and never commits it.
@@ -33,11 +33,19 @@ struct Modification {
     hold_at: Option<Epoch>,
 }
 
-/// Combines all changes into one command.
-fn operation(modify: ModifyVolume, placement: Option<Placement>) -> Operation {
-    match placement {
-        Some(placement) => Operation::ModifyPlaced(modify, placement),
-        None => Operation::ModifyVolume(modify),
+/// The changes that are stored as labels.
+#[derive(Clone, Copy)]
+struct Labeled {
+    placement: Option<Placement>,
+    weight: Option<u32>,
+}
+
+/// Combines all changes into one command, of the lowest feature level that can carry them.
+fn operation(modify: ModifyVolume, labeled: Labeled) -> Operation {
+    match (labeled.placement, labeled.weight) {
+        (placement, Some(weight)) => Operation::ModifyWeighted(modify, placement, weight),
+        (Some(placement), None) => Operation::ModifyPlaced(modify, placement),
+        (None, None) => Operation::ModifyVolume(modify),
     }
 }
 
@@ -53,7 +61,10 @@ pub(crate) async fn modify_volume(
     if let Some(replicas) = replicas {
         validate::replica_counts(replicas, min_replicas.unwrap_or(1))?;
     }
-    let placement = convert::placement(request.placement)?;
+    let labeled = Labeled {
+        placement: convert::placement(request.placement)?,
+        weight: request.weight,
+    };
     cx.consensus.linearize().await?;
     let plan = || -> Result<Plan<Modification>, Fault> {
         if let Some(volume) = remembered_volume(cx, &key) {
@@ -85,8 +96,8 @@ pub(crate) async fn modify_volume(
     };
     let commit = |planned: Modification| async move {
         match planned.hold_at {
-            Some(_) => modify_held(cx, key, planned.modify, placement).await,
-            None => propose_volume(cx, key, operation(planned.modify, placement)).await,
+            Some(_) => modify_held(cx, key, planned.modify, labeled).await,
+            None => propose_volume(cx, key, operation(planned.modify, labeled)).await,
         }
     };
     let modified = commit_planned(plan, commit).await;
@@ -127,7 +138,7 @@ async fn modify_held(
     cx: &Context,
     key: RequestKey,
     mut modify: ModifyVolume,
-    placement: Option<Placement>,
+    labeled: Labeled,
 ) -> Result<pb::Volume, Fault> {
     let id = SnapshotId::generate();
     let taking = cx.leader.snapshots.begin(vec![id]);
@@ -152,7 +163,7 @@ async fn modify_held(
     let modified = match await_held(cx, &[id], began, changes).await {
         Ok(commits) => {
             modify.held = commits.first().and_then(|c| c.holder);
-            propose_volume(cx, key, operation(modify, placement)).await
+            propose_volume(cx, key, operation(modify, labeled)).await
         }
         Err(why) => Err(Status::aborted(format!(
             "cannot pause writes, as for a snapshot, to remove an in-sync replica: {why}"

@@ -120,7 +120,7 @@ fn modify_and_grow(kubectl: Kubectl<'_>) {
 kind: VolumeAttributesClass
 metadata: { name: gold }
 driverName: csi.ashlar.io
-parameters: { readIops: none, writeIops: '5000', writeBandwidth: 400Mi, replicas: '2', placement: local }",
+parameters: { readIops: none, writeIops: '5000', writeBandwidth: 400Mi, replicas: '2', placement: local, weight: '400' }",
     );
     let change = json!({ "spec": {
         "volumeAttributesClassName": "gold",

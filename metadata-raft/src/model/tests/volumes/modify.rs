@@ -132,6 +132,28 @@ fn everything_that_is_asked_for_changes_or_nothing() {
 }
 
 #[test]
+fn a_weight_changes_with_the_rest_or_not_at_all() {
+    let mut m = Machine::with_volume(3, 3);
+    let before = m.volume().clone();
+    let weighted = |min_replicas, weight| {
+        let modify = ModifyVolume {
+            min_replicas,
+            ..NOTHING
+        };
+        Operation::ModifyWeighted(modify, Some(Placement::Local), weight)
+    };
+    for (min_replicas, weight) in [(4, 400), (3, 0), (3, 1001)] {
+        let refused = m.refused(weighted(Some(min_replicas), weight));
+        assert_eq!(refused, RefusalCode::InvalidArgument);
+        assert_eq!(*m.volume(), before);
+    }
+    m.ok(weighted(None, 400));
+    assert_eq!(m.volume().labels["ashlar.io/weight"], "400");
+    assert!(m.volume().wants_local());
+    assert_eq!(m.volume().epoch, before.epoch);
+}
+
+#[test]
 fn a_volume_in_use_is_placed_as_if_it_had_been_made_so() {
     let mut m = Machine::with_volume(4, 3);
     let user = NodeId(id16(4));
