@@ -128,21 +128,17 @@ impl Pass {
         let Some(&first) = self.dirty.first() else {
             return false;
         };
-        // Single sectors are slower, even on a device that accepts them.
-        let unit_of = |page: u32| {
-            let start = page / SECTORS_PER_BLOCK * SECTORS_PER_BLOCK;
-            start..start + SECTORS_PER_BLOCK
-        };
-        let mut run = unit_of(first);
+        // Whole blocks: single sectors are slower, even on a device that accepts them.
+        let block_end = |page: u32| (page + 1).next_multiple_of(SECTORS_PER_BLOCK);
+        let mut run = block_end(first) - SECTORS_PER_BLOCK..block_end(first);
         let limit = run
             .start
             .saturating_add(device.geometry.contiguous_from(run.start).min(SECTORS_MAX))
             .max(run.end);
-        while let Some(unit) = self.dirty.first().map(|page| unit_of(*page))
-            && unit.start <= run.end
-            && unit.end <= limit
+        while let Some(end) = self.dirty.first().map(|page| block_end(*page))
+            && end <= limit.min(run.end.saturating_add(SECTORS_PER_BLOCK))
         {
-            run.end = unit.end;
+            run.end = end;
             self.dirty.pop_first();
         }
         let mut copy = contents.wal.buffer(run.len() * PAGE_SECTOR_BYTES);
