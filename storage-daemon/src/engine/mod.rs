@@ -96,7 +96,7 @@ pub trait ChunkStore {
         None
     }
     /// See `Store::pressure`.
-    fn pressure(&mut self) -> Pressure {
+    fn pressure(&mut self, _is_shared: bool) -> Pressure {
         Pressure::default()
     }
     /// See `Store::request_sync`.

@@ -215,7 +215,7 @@ impl<S: ChunkStore> DiskEngine<S> {
             }
         }
         loop {
-            self.scheduler.set_pressure(self.store.pressure());
+            self.update_pressure();
             let Some((permit, waiting)) = self.scheduler.next(now) else {
                 break;
             };
@@ -243,8 +243,8 @@ impl<S: ChunkStore> DiskEngine<S> {
         is_tick: bool,
         out: &mut Vec<EngineCommand>,
     ) {
-        if self.scheduler.has_backlog() || (is_tick && self.scheduler.is_limiting()) {
-            self.scheduler.set_pressure(self.store.pressure());
+        if is_tick || self.scheduler.has_backlog() {
+            self.update_pressure();
         }
         while self.scheduler.has_backlog()
             && self.refusal().is_some()
@@ -261,6 +261,11 @@ impl<S: ChunkStore> DiskEngine<S> {
         let oldest = UNADMITTED.map(|class| self.scheduler.oldest_read(class));
         let expiries = oldest.into_iter().flatten().map(|at| at.after(WAIT_MAX));
         expiries.chain(self.scheduler.next_deadline()).min()
+    }
+
+    fn update_pressure(&mut self) {
+        let pressure = self.store.pressure(self.scheduler.is_limiting());
+        self.scheduler.set_pressure(pressure);
     }
 
     fn rebuild_class(&self, volume: VolumeId) -> Class {

@@ -16,6 +16,9 @@ use super::writeback::policy::wal_fill;
 const SAVED_MAX: f64 = (1 << 20) as f64;
 /// The most that can be owed, so that writes which bypass the quota cannot starve the others.
 const OWED_MAX: f64 = (256 << 10) as f64;
+/// The WAL fill up to which a flow that has the disk to itself needs no quota, so that the WAL
+/// absorbs its bursts.
+const BURST_FILL: f64 = 0.5;
 /// The WAL fill from which write-back is urgent.
 const URGENT_FILL: f64 = 0.85;
 
@@ -51,13 +54,13 @@ pub(super) struct WalQuota {
     logged: u64,
     written_back: u64,
     /// The last write-back pass in which it ran out.
-    spent_in: u64,
+    spent_in: Option<u64>,
 }
 
 impl WalQuota {
     #[inline]
     pub(super) fn was_spent_in(&self, pass: u64) -> bool {
-        self.spent_in == pass
+        self.spent_in == Some(pass)
     }
 
     /// Returns whether quota is left. A byte written back earns between 1.5 bytes in a WAL at its
@@ -99,18 +102,19 @@ impl Store {
         }
     }
 
-    /// Updates the WAL quota, and returns the pressure.
-    pub fn pressure(&mut self) -> Pressure {
+    /// Updates the WAL quota, and returns the pressure. `is_shared` is whether flows compete.
+    pub fn pressure(&mut self, is_shared: bool) -> Pressure {
         let (load, wal) = (self.load(), &self.contents.wal);
         // Without a pass, nothing would earn quota.
         let fill = wal_fill(&self.device.config, wal).filter(|_| load.writing_back);
         let (freed, advanced) = self.write_back.wal_progress();
         let pages = (MAX_PAYLOAD / PAGE_SIZE) as u32;
+        let paced = fill.filter(|fill| is_shared || *fill > BURST_FILL);
         let wal_is_scarce = !self
             .quota
-            .update(fill, freed + wal.used(), freed + advanced);
+            .update(paced, freed + wal.used(), freed + advanced);
         if wal_is_scarce {
-            self.quota.spent_in = load.passes_started;
+            self.quota.spent_in = Some(load.passes_started);
         }
         Pressure {
             wal_is_scarce,

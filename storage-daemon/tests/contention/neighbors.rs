@@ -8,7 +8,8 @@ use crate::{Figures, MIB, MS};
 on_all_hardware!(
     commits_beside_large_writes,
     commits_beside_small_writes,
-    a_quiet_database_costs_little
+    a_quiet_database_costs_little,
+    a_lone_writer_does_not_fill_the_wal
 );
 
 fn commits_beside_large_writes(hardware: Hardware) {
@@ -84,6 +85,24 @@ fn a_quiet_database_costs_little(hardware: Hardware) {
     figures.check();
 }
 
+/// A full WAL stops every write until a whole write-back pass has ended.
+fn a_lone_writer_does_not_fill_the_wal(hardware: Hardware) {
+    let mut world = World::new(hardware);
+    let bulk = world.create_full(HOSTS[0], 256 * MIB, 3);
+    world.begin(bulk, SMALL_WRITES);
+    world.measure();
+    let alone = world.measure()[bulk];
+    let mean = f64::from(SMALL_WRITES.depth) * 1e9 / alone.per_second;
+    let mut figures = Figures::default();
+    let title = format!("{}, {:.0} writes a second", hardware.name, alone.per_second);
+    figures.at_most(
+        &format!("{title}: longest, of the mean"),
+        alone.max as f64 / mean,
+        5.5,
+    );
+    figures.check();
+}
+
 /// It takes no windows and splits no writes, but the disk still bounds what it has in flight.
 #[test]
 fn a_client_of_an_older_release_is_scheduled_too() {
@@ -91,7 +110,8 @@ fn a_client_of_an_older_release_is_scheduled_too() {
         protocol: 2,
         ..CLOUD.into()
     };
-    both_keep(setup, None, 0.1, 60.0);
+    // A third of the disk's 125 MiB/s.
+    both_keep(setup, None, 0.25, 42.0);
 }
 
 #[test]

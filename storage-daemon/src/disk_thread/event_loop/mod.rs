@@ -95,8 +95,8 @@ impl ChunkStore for Store {
         Self::job_of(self, token)
     }
 
-    fn pressure(&mut self) -> Pressure {
-        Self::pressure(self)
+    fn pressure(&mut self, is_shared: bool) -> Pressure {
+        Self::pressure(self, is_shared)
     }
 
     fn request_sync(&mut self) {

@@ -16,6 +16,8 @@ pub(super) enum Goal {
     Shares,
     /// A light flow commits. Pauses serve it better than tiny batches, which would each need a sync.
     Commits,
+    /// The same, and it gets more than its share, so the depth is too tight.
+    FastCommits,
     /// The light flows only read, or write without a flush.
     Reads,
     /// The same, and they get less than their guarantee.
@@ -31,6 +33,8 @@ impl Goal {
     pub fn of(survey: &Survey, idling: &Idling) -> Self {
         if !survey.has_light() {
             Self::Shares
+        } else if survey.commits && idling.exceeds_share() {
+            Self::FastCommits
         } else if survey.commits {
             Self::Commits
         } else if idling.falls_short() {
@@ -40,11 +44,17 @@ impl Goal {
         }
     }
 
+    pub fn is_commits(self) -> bool {
+        matches!(self, Self::Commits | Self::FastCommits)
+    }
+
     /// For the cost in flight.
     pub fn depth_tolerance(self) -> Tolerance {
         match self {
             Self::Shares => tolerance(2.5, 150),
-            Self::Commits | Self::Reads => tolerance(1.3, 10),
+            Self::FastCommits => tolerance(1.6, 10),
+            Self::Commits => tolerance(1.3, 10),
+            Self::Reads => tolerance(1.2, 10),
             Self::SlowReads => Tolerance::NONE,
         }
     }
@@ -53,7 +63,7 @@ impl Goal {
     pub fn sync_tolerance(self) -> Option<Tolerance> {
         match self {
             Self::Shares => None,
-            Self::Commits => Some(tolerance(2.0, 50)),
+            Self::Commits | Self::FastCommits => Some(tolerance(2.0, 50)),
             Self::Reads => Some(tolerance(1.5, 50)),
             Self::SlowReads => Some(Tolerance::NONE),
         }
@@ -63,7 +73,7 @@ impl Goal {
     pub fn windows(self, depth: u64) -> u64 {
         match self {
             Self::Shares => WINDOWS_TOTAL.max(2 * depth),
-            Self::Commits => depth * 3 / 2,
+            Self::Commits | Self::FastCommits => depth * 3 / 2,
             Self::Reads | Self::SlowReads => depth,
         }
     }

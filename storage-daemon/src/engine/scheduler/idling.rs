@@ -71,6 +71,7 @@ pub(super) struct Idling {
     /// Idle time per time of delay.
     factor: f64,
     falls_short: bool,
+    exceeds_share: bool,
     configured_at: Time,
     overall: Rate,
     alone: Rate,
@@ -113,6 +114,7 @@ impl Idling {
         self.is_on = light_weight > 0 && heavy_weight > 0;
         if !self.is_on {
             (self.owed, self.is_paused, self.falls_short) = (Duration::ZERO, false, false);
+            self.exceeds_share = false;
             return;
         }
         let odds = light_weight as f64 / heavy_weight as f64;
@@ -123,6 +125,7 @@ impl Idling {
             0.0
         };
         self.falls_short = achieved < target;
+        self.exceeds_share = achieved > target / GUARANTEE;
         let step = GAIN * elapsed.min(2 * SLICE).as_secs_f64() * (target - achieved.min(1.0));
         // Heavy flows that weigh less than the light one get only their share of the time.
         let factor = (self.factor + step).min(GUARANTEE * odds).max(odds - 1.0);
@@ -170,6 +173,11 @@ impl Idling {
     /// Whether the light flows get less than their guarantee.
     pub fn falls_short(&self) -> bool {
         self.falls_short
+    }
+
+    /// Whether the light flows get more than their whole share.
+    pub fn exceeds_share(&self) -> bool {
+        self.exceeds_share
     }
 
     /// Whether heavy work must wait.

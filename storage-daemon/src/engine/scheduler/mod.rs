@@ -2,7 +2,7 @@
 //! volumes and background classes, behind limits that follow measured latency.
 //!
 //! Invariants:
-//! - A flow that has the disk to itself is not limited, except for memory.
+//! - A flow that has the disk to itself is limited only by memory and the WAL quota.
 //! - Light work never waits here, but is charged like any other.
 //! - Each lane of a flow starts its work in arrival order.
 //! - Queued work has a deadline, or waits for work in flight.
@@ -175,7 +175,9 @@ impl<T> Scheduler<T> {
         let is_next = flow.lanes[lane].is_empty() && flow.has_room(lane);
         let start = if is_light {
             Start::Light
-        } else if demand.kind == Kind::Flush || (is_next && !self.limits(owner)) {
+        } else if demand.kind == Kind::Flush
+            || (is_next && !self.limits(owner) && !self.lacks_wal(owner, demand))
+        {
             Start::Alone
         } else if is_next && self.backlog.is_empty() && self.admits(owner, demand) {
             Start::Heavy
@@ -392,12 +394,12 @@ impl<T> Scheduler<T> {
         if now >= flow.deep_until {
             return true;
         }
-        let credit = self.virtual_time.saturating_sub(flow.tag).min(CREDIT);
+        let flow = &self.flows[index as usize];
         let is_light = self.survey.rivals > 1
             && !flow.has_queued()
-            && credit >= CREDIT / 2 + demand.cost() * TAG_SCALE / flow.weight;
+            && self.credit(flow) >= CREDIT / 2 + demand.cost() * TAG_SCALE / flow.weight;
         if !is_light {
-            flow.heavy_until = until;
+            self.flows[index as usize].heavy_until = until;
         }
         is_light
     }
@@ -446,40 +448,42 @@ impl<T> Scheduler<T> {
         self.idling.advance(now, self.heavy());
     }
 
+    /// Whether requests wait in the store for this job. They may be what fills the limits.
+    #[inline]
+    fn is_awaited(&self, owner: Owner) -> bool {
+        let jobs = [Class::WriteBack, Class::Coalesce, Class::Flatten];
+        self.pressure.is_blocking && jobs.map(Owner::Class).contains(&owner)
+    }
+
     /// Whether the limits apply to the work of this owner.
     #[inline]
     fn limits(&self, owner: Owner) -> bool {
         match owner {
-            // Requests that wait for these jobs in the store may be what fills the limits.
-            Owner::Class(Class::WriteBack | Class::Coalesce | Class::Flatten)
-                if self.pressure.is_blocking =>
-            {
-                false
-            }
+            _ if self.is_awaited(owner) => false,
             Owner::Class(Class::WriteBack) => self.is_limiting(),
             _ => self.survey.rivals > 1,
         }
     }
 
-    /// Whether the limits let heavy work start.
-    fn admits(&self, owner: Owner, demand: Demand) -> bool {
-        if !self.limits(owner) {
-            return true;
-        }
-        let Pressure {
-            wal_is_scarce,
-            logs_pages,
-            ..
-        } = self.pressure;
-        let lacks_wal = match demand.kind {
-            Kind::Logged | Kind::Copy | Kind::Durable => wal_is_scarce,
-            Kind::Paged => wal_is_scarce && logs_pages,
+    /// Whether heavy work must wait for WAL quota, as it may without any rival.
+    #[inline]
+    fn lacks_wal(&self, owner: Owner, demand: Demand) -> bool {
+        let is_logged = || match demand.kind {
+            Kind::Logged | Kind::Copy | Kind::Durable => true,
+            Kind::Paged => self.pressure.logs_pages,
             Kind::Read | Kind::Direct | Kind::Flush => false,
         };
-        self.depth.admits(self.load)
-            && !self.idling.is_paused()
-            && !lacks_wal
-            && (!self.survey.has_light() || demand.unsynced() == 0 || self.unsynced.admits())
+        self.pressure.wal_is_scarce && is_logged() && !self.is_awaited(owner)
+    }
+
+    /// Whether heavy work may start.
+    fn admits(&self, owner: Owner, demand: Demand) -> bool {
+        let is_within_limits = || {
+            self.depth.admits(self.load)
+                && !self.idling.is_paused()
+                && (!self.survey.has_light() || demand.unsynced() == 0 || self.unsynced.admits())
+        };
+        !self.lacks_wal(owner, demand) && (!self.limits(owner) || is_within_limits())
     }
 
     /// The first work of each lane that has room, with its flow's index and its lane.

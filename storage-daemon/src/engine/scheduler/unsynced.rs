@@ -79,7 +79,7 @@ impl Unsynced {
             return;
         };
         let latency = now.since(began);
-        self.next_sync = match goal == Goal::Commits {
+        self.next_sync = match goal.is_commits() {
             true => now.after(latency.min(ANTICIPATION_MAX)),
             false => now,
         };

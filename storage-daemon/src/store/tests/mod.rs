@@ -607,8 +607,6 @@ fn write_back_refills_its_queue_in_batches() {
 #[test]
 fn write_back_hurries_only_as_the_log_fills() {
     let mut rig = Rig::new();
-    rig.write(0, 1, 1);
-    rig.go_home();
     let bytes = rig.store.contents.wal.bytes;
     let mut most = |used| {
         rig.store.contents.wal.set_used(used);
