@@ -20,7 +20,7 @@ ipFamily: IPv4
 
 # Container images.
 image:
-  # Registry host, with an optional path, of both images.
+  # Registry host, with an optional path, of both images. Nothing is published at the default of the source tree.
   registry: ghcr.io/ashlar-storage
   # Image pull policy.
   pullPolicy: IfNotPresent
@@ -30,7 +30,7 @@ image:
   daemons:
     # Repository within the registry.
     repository: ashlar
-    # Image tag. The chart's appVersion if empty.
+    # Image tag. If empty, a released chart uses the digest of its image, and others their appVersion.
     tag: ""
     # Image digest (`sha256:...`), which overrides the tag.
     digest: ""
@@ -38,7 +38,7 @@ image:
   node:
     # Repository within the registry.
     repository: ashlar-node
-    # Image tag. The chart's appVersion if empty.
+    # Image tag. If empty, a released chart uses the digest of its image, and others their appVersion.
     tag: ""
     # Image digest (`sha256:...`), which overrides the tag.
     digest: ""
@@ -47,11 +47,11 @@ image:
 certificates:
   # Require certificates. If false, any client that reaches a cluster port has full access.
   enabled: true
-  # `helm` generates certificates at install and keeps them across upgrades. `certManager` has cert-manager issue and
-  # renew them. `existing` uses your Secrets. Render-only tools (`helm template`, Argo CD) cannot keep generated
-  # certificates and need another source.
+  # `helm` generates certificates at install and keeps them across upgrades. `job` does the same inside the cluster,
+  # for render-only tools (`helm template`, Argo CD), which cannot use `helm`. `certManager` has cert-manager issue and
+  # renew them. `existing` uses your Secrets.
   source: helm
-  # Validity of Helm-generated certificates.
+  # Validity of the certificates of the sources `helm` and `job`.
   validityDays: 3650
   # Settings for source `certManager`.
   certManager:
@@ -67,7 +67,8 @@ certificates:
   # A short-lived certificate for each node, which the operator signs. Without these or `hostDirectory`, all nodes share
   # a certificate, and a compromised node can impersonate the others.
   perNode:
-    # `true`, `false` or `auto`, which is on for a new install with source `helm`, and unchanged by an upgrade.
+    # `true`, `false` or `auto`, which is on with source `job` and for a new install with source `helm`, and otherwise
+    # unchanged by an upgrade.
     enabled: auto
     # Lifetime. A node renews after a seventh of it, so the operator may be down for the rest.
     validityHours: 168

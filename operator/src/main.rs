@@ -5,7 +5,7 @@
 //! | `nodes` | Drain guards, deleted nodes, disk files and StorageNodes |
 //! | `members` | Volumes and moves of the metadata members |
 //! | `pools`, `volumes`, `reverts` | StoragePools, StorageVolumes with claim events, VolumeReverts |
-//! | `certificates` | The signer of node certificates, and the agent that requests them |
+//! | `certificates` | The signer of node certificates, the agent that requests them, and the first Secrets |
 //! | `release` | The CRDs, and a Helm release whose uninstall was refused |
 //!
 //! Invariants:
@@ -41,7 +41,7 @@ use clap::{Args, Parser, Subcommand};
 use futures::FutureExt as _;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::certificates::agent;
+use crate::certificates::{agent, secrets};
 use crate::config::Config;
 use crate::context::{Context, repeat};
 use crate::metadata::Metadata;
@@ -81,6 +81,8 @@ enum Command {
     Run(Run),
     /// Get this node's certificate from the operator, and keep renewing it.
     Certificate(agent::Arguments),
+    /// Create the Secrets of the CA and of the roles' certificates, unless they exist.
+    Secrets(secrets::Arguments),
     /// Do nothing until SIGTERM, as the pods that guard a node's drain do.
     Idle,
 }
@@ -126,6 +128,7 @@ impl Arguments {
         match &self.command {
             Command::Run(options) => run(self.connect().await?, options).await,
             Command::Certificate(options) => agent::run(&self.connect().await?, options).await,
+            Command::Secrets(options) => secrets::run(&self.connect().await?, options).await,
             Command::Idle => std::future::pending().await,
         }
     }

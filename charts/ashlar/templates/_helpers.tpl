@@ -26,12 +26,15 @@ app.kubernetes.io/instance: {{ $root.Release.Name }}
 app.kubernetes.io/component: {{ index . 1 }}
 {{- end -}}
 
-{{/* Image of our programs: (list $ "daemons") or (list $ "node") */}}
+{{/* Image of our programs: (list $ "daemons") or (list $ "node")
+     A released chart has its digests in annotations. As values, --reuse-values would keep the old images. */}}
 {{- define "ashlar.image" -}}
 {{- $root := index . 0 -}}
 {{- $image := index $root.Values.image (index . 1) -}}
-{{- if $image.digest -}}
-{{ $root.Values.image.registry }}/{{ $image.repository }}@{{ $image.digest }}
+{{- $released := index ($root.Chart.Annotations | default dict) (printf "ashlar.io/%s-digest" (index . 1)) -}}
+{{- $digest := $image.digest | default (empty $image.tag | ternary $released "") -}}
+{{- if $digest -}}
+{{ $root.Values.image.registry }}/{{ $image.repository }}@{{ $digest }}
 {{- else -}}
 {{ $root.Values.image.registry }}/{{ $image.repository }}:{{ $image.tag | default $root.Chart.AppVersion }}
 {{- end -}}
@@ -276,7 +279,7 @@ seLinuxOptions:
     secretName: {{ include "ashlar.fullname" $root }}-tls-{{ $role }}
     {{- end }}
     defaultMode: 0440
-    {{- if eq $role "admin" }}
+    {{- if and (eq $role "admin") (ne $c.source "job") }}
     # Before the first upgrade to certificates there is none: the Job says so.
     optional: true
     {{- end }}

@@ -5,7 +5,7 @@
 {{- $c := .Values.certificates }}
 {{- $enabled := toString (dig "perNode" "enabled" "auto" $c) }}
 {{- if or (not $c.enabled) $c.hostDirectory }}
-{{- else if eq $enabled "true" -}}
+{{- else if or (eq $enabled "true") (and (eq $enabled "auto") (eq $c.source "job")) -}}
 true
 {{- else if and (eq $enabled "auto") (eq $c.source "helm") }}
 {{- $running := lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-operator" (include "ashlar.fullname" .)) }}

@@ -53,6 +53,22 @@ data:
 {{- end }}
 {{- end }}
 {{- end }}
+{{- if and $c.enabled (eq $c.source "job") }}
+{{- if $perNode }}{{ $roles = without $roles "node" "client" }}{{ end }}
+{{- $pod := include "ashlar.certificatesPod" (list . $roles) }}
+apiVersion: batch/v1
+kind: Job
+metadata:
+  # A Job's pod cannot change.
+  name: {{ $name }}-certificates-{{ sha256sum $pod | trunc 8 }}
+  namespace: {{ $.Release.Namespace }}
+  labels:
+    {{- include "ashlar.labels" . | nindent 4 }}
+    app.kubernetes.io/component: certificates
+spec:
+  template:
+    {{- $pod | nindent 4 }}
+{{- end }}
 {{- if and $c.enabled (eq $c.source "certManager") }}
 {{- $issuer := $c.certManager.issuerRef }}
 {{- if not $issuer.name }}

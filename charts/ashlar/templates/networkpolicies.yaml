@@ -1,6 +1,7 @@
 {{- if .Values.networkPolicies.enabled }}
 {{- $name := include "ashlar.fullname" . }}
 {{- $any := list "csi-node" "csi-controller" "hook" "operator" }}
+{{- if eq .Values.certificates.source "job" }}{{ $any = append $any "certificates" }}{{ end }}
 {{- if .Values.csi.shares.enabled }}{{ $any = append $any "share-server" }}{{ end }}
 # Pods with the host's network (storage-daemon, nbd-client) are beyond NetworkPolicies: a firewall of the nodes
 # must guard their ports. They reach metadata from the nodes' addresses.
@@ -48,7 +49,7 @@ spec:
     matchLabels:
       {{- include "ashlar.selector" (list $ $component) | nindent 6 }}
   policyTypes: [Ingress, Egress]
-  {{- if eq $component "hook" }}
+  {{- if has $component (list "hook" "certificates") }}
   ingress: []
   {{- else }}
   ingress:
@@ -107,7 +108,7 @@ spec:
     - ports:
         - port: {{ $.Values.encryption.vault.port }}
     {{- end }}
-    {{- if or (has $component (list "csi-controller" "operator")) (and (eq $component "csi-node") (or ($.Values.csiAddons).enabled (include "ashlar.perNode" $))) }}
+    {{- if or (has $component (list "csi-controller" "operator" "certificates")) (and (eq $component "csi-node") (or ($.Values.csiAddons).enabled (include "ashlar.perNode" $))) }}
     # The Kubernetes API, whose address differs from cluster to cluster.
     - ports:
         {{- range $.Values.networkPolicies.apiServerPorts | default (list 443 6443) }}

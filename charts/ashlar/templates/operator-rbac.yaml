@@ -84,6 +84,11 @@ rules:
   - apiGroups: [""]
     resources: [secrets]
     verbs: [list, patch]
+  {{- if eq .Values.certificates.source "job" }}
+  - apiGroups: [""]
+    resources: [secrets]
+    verbs: [get, create]
+  {{- end }}
   - apiGroups: [ashlar.io]
     resources: [storagenodes, storagepools, storagevolumes]
     verbs: [get, list, watch, create, patch, delete]

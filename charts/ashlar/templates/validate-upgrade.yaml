@@ -45,3 +45,8 @@
 {{- end }}
 {{- end }}
 {{- end }}
+{{- if eq .Values.certificates.source "job" }}
+{{- if dig "metadata" "labels" "helm.sh/chart" "" (lookup "v1" "Secret" .Release.Namespace (printf "%s-ca" $full)) }}
+{{- fail "certificates.source cannot change from helm to job: Helm would delete the CA that running pods trust. Restore the previous value" }}
+{{- end }}
+{{- end }}

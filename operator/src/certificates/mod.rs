@@ -4,4 +4,6 @@
 //! records the account and the node of that token in the request, and the signer believes only these.
 
 pub mod agent;
+mod authority;
+pub mod secrets;
 pub mod signer;

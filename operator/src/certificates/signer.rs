@@ -4,12 +4,11 @@
 //! service account, and the name from the node to which its token is bound.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, bail};
 use ashlar_kube::Cache;
 use ashlar_kube::objects::name_of;
-use ashlar_platform::identity::authority::{certificate_for, key_pair};
 use ashlar_platform::identity::{CA_FILE, Identity};
 use ashlar_platform::input::file::read_config_text;
 use ashlar_proto::access::Role;
@@ -17,20 +16,16 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{
     CertificateSigningRequest, CertificateSigningRequestSpec,
 };
-use rcgen::{
-    CertificateParams, CertificateSigningRequestParams, DnType, ExtendedKeyUsagePurpose, Issuer,
-    KeyUsagePurpose,
-};
+use rcgen::CertificateSigningRequestParams;
 use serde_json::json;
 
+use super::authority::{Authority, CA_KEY_FILE};
 use crate::config::NodeCertificates;
 use crate::context::{Context, Errors, repeat};
 
 /// The label by which the signer finds its requests.
 pub const LABEL: &str = "ashlar.io/node-certificate";
 const NODE_CLAIM: &str = "authentication.kubernetes.io/node-name";
-/// Allowance for clock skew.
-const BACKDATED: Duration = Duration::from_secs(3600);
 /// Pods wait for it, and a round without requests costs nothing.
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -128,35 +123,18 @@ fn sign(
         let path = settings.authority.join(name);
         read_config_text(&path).with_context(|| format!("cannot read {}", path.display()))
     };
-    let (bundle, key) = (
-        read(CA_FILE)?,
-        key_pair(&read("ca.key")?).map_err(|why| anyhow!(why))?,
-    );
-    let own = certificate_for(&key, bundle.as_bytes())
-        .context("the CA's key matches none of its certificates")?;
-    let issuer = Issuer::from_ca_cert_der(&own, key)?;
-    let mut params = CertificateParams::new([identity.dns_name()])?;
-    params
-        .distinguished_name
-        .push(DnType::CommonName, identity.to_string());
-    let now = SystemTime::now();
-    params.not_before = (now - BACKDATED).into();
-    params.not_after = (now + Duration::from_secs(settings.validity_seconds)).into();
-    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    params.extended_key_usages = vec![
-        ExtendedKeyUsagePurpose::ServerAuth,
-        ExtendedKeyUsagePurpose::ClientAuth,
-    ];
-    params.use_authority_key_identifier_extension = true;
-    // The default follows from the key, which a renewal keeps.
-    params.serial_number = Some(ashlar_platform::os::random::u64().into());
-    Ok(params.signed_by(&request.public_key, &issuer)?.pem() + &bundle)
+    let authority = Authority {
+        bundle: read(CA_FILE)?,
+        key: read(CA_KEY_FILE)?,
+    };
+    let validity = Duration::from_secs(settings.validity_seconds);
+    Ok(authority.sign(identity, &request.public_key, validity)? + &authority.bundle)
 }
 
 #[cfg(test)]
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
-    use rcgen::{BasicConstraints, IsCa, KeyPair};
+    use rcgen::{CertificateParams, KeyPair};
     use rustls::pki_types::CertificateDer;
     use rustls::pki_types::pem::PemObject as _;
 
@@ -196,14 +174,9 @@ mod tests {
     #[test]
     fn the_names_in_a_request_are_ignored() {
         let directory = tempfile::tempdir().unwrap();
-        let (key, mut ca) = (KeyPair::generate().unwrap(), CertificateParams::default());
-        ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        std::fs::write(
-            directory.path().join(CA_FILE),
-            ca.self_signed(&key).unwrap().pem(),
-        )
-        .unwrap();
-        std::fs::write(directory.path().join("ca.key"), key.serialize_pem()).unwrap();
+        let authority = Authority::generate(Duration::from_secs(60)).unwrap();
+        std::fs::write(directory.path().join(CA_FILE), authority.bundle).unwrap();
+        std::fs::write(directory.path().join(CA_KEY_FILE), authority.key).unwrap();
         let settings = NodeCertificates {
             signer_name: String::new(),
             authority: directory.path().to_owned(),
