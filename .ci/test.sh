@@ -62,7 +62,7 @@ set_up() {
 }
 
 test_cargo() { RUSTC_WRAPPER=$PWD/.ci/test-rustc.sh cargo "$@"; }
-nextest() { test_cargo nextest run --workspace --locked "$@"; }
+nextest() { test_cargo nextest run --workspace --locked --config-file "$target/nextest.toml" "$@"; }
 build() { test_cargo build --workspace --locked --bins --tests; }
 
 # The two excluded crates turn on the test features. Cargo keeps the output of a workspace wrapper
@@ -83,10 +83,26 @@ smoke() {
     ASHLAR_BIN_DIR=$1 nextest --profile smoke
 }
 
+# The limits of the test groups are for 2 cores, 12 GiB of memory and 14 GiB of disk. They grow with the scarcest.
+scale_test_groups() {
+    local scale
+    scale=$(printf '%s\n' $(($(nproc) / 2)) $(($(free_gib) / 14)) \
+        "$(awk '/^MemTotal/ { print int($2 / 2 ^ 20 / 12) }' /proc/meminfo)" | sort -n | head -n 1)
+    awk -v scale=$((scale > 1 ? scale : 1)) '/max-threads = [0-9]/ { $6 *= scale } { print }' \
+        .config/nextest.toml >"$target/nextest.toml"
+}
+
+print_timings() {
+    test_cargo nextest show-config test-groups --workspace --locked --profile $profile --color never 2>/dev/null |
+        .ci/test_timings.py "$target/nextest/$profile/junit.xml"
+}
+
+free_gib() { echo $(($(df --output=avail --block-size=1G "$TMPDIR" | tail -n 1))); }
+
 check_free_space() {
     local needed=14 free
-    free=$(($(df --output=avail --block-size=1G "$TMPDIR" | tail -n 1)))
-    if [ $free -lt $needed ]; then
+    free=$(free_gib)
+    if [ "$free" -lt $needed ]; then
         echo "the test disks need $needed GiB in ${TMPDIR%/*}, but $free GiB are free; set TMPDIR" >&2
         exit 1
     fi
@@ -106,6 +122,7 @@ fi
 step build build
 [ $failed = 0 ] || exit
 check_free_space
+scale_test_groups
 set_group_nice $((group_nice - 7))
 
 if [ $# -gt 0 ]; then
@@ -115,9 +132,11 @@ fi
 step doc-tests test_cargo test --workspace --locked --doc --no-fail-fast --quiet
 step smoke smoke "$target/smoke"
 step tests nextest --profile $profile
+print_timings || true
 [ $profile = long ] || exit 0
 
 ASHLAR_NODE_KERNEL=6.12 step linux-6.12 nextest --profile long --test-threads 1 kernel::devices::
 AT_ONCE=$(nproc) step fuzz .ci/fuzz.sh run
+step api .ci/check-api.sh
 step kubernetes make kubernetes
 step smoke-release smoke "$target/release"

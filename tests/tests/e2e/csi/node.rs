@@ -41,27 +41,21 @@ fn world(nodes: u32) -> Option<World> {
     })
 }
 
-// One after the other: to make a cluster and nodes takes longer than some of them. Each has volumes of its own.
-
-#[test]
-fn volumes_live_on_a_node() {
-    let Some(mut world) = world(1) else { return };
-    // While there is nothing else on the disks.
-    fstrim_of_a_mounted_file_system_frees_space_on_every_disk_unless_a_snapshot_holds_it(
-        &mut world,
-    );
-    a_restart_of_the_driver_has_no_effect(&mut world);
-    a_staging_is_one_trace_down_to_the_volumes_opening(&mut world);
-    mounted_and_raw_volumes_grow_while_they_are_in_use(&mut world);
-    a_volume_that_grew_while_it_was_not_mounted_is_as_large_when_it_is(&mut world);
-    two_pods_of_a_node_share_a_volume_unless_it_is_for_one_pod(&mut world);
-    a_device_that_holds_anything_is_never_formatted(&mut world);
-    mount_and_mkfs_options_reach_the_kernel(&mut world);
-    a_file_system_that_takes_no_more_writes_is_mended_for_the_next_pod(&mut world);
-    a_container_that_keeps_an_old_mount_does_not_keep_the_next_pod_away(&mut world);
-    a_device_becomes_no_other_volumes_while_it_is_staged(&mut world);
-    statistics_are_of_the_volume(&mut world);
-    leftovers_of_a_reboot_are_removed_if_they_are_empty_and_kept_if_not(&mut world);
+scenarios! {
+    mod on_a_node in world(1);
+    fstrim_of_a_mounted_file_system_frees_space_on_every_disk_unless_a_snapshot_holds_it,
+    a_restart_of_the_driver_has_no_effect,
+    a_staging_is_one_trace_down_to_the_volumes_opening,
+    mounted_and_raw_volumes_grow_while_they_are_in_use,
+    a_volume_that_grew_while_it_was_not_mounted_is_as_large_when_it_is,
+    two_pods_of_a_node_share_a_volume_unless_it_is_for_one_pod,
+    a_device_that_holds_anything_is_never_formatted,
+    mount_and_mkfs_options_reach_the_kernel,
+    a_file_system_that_takes_no_more_writes_is_mended_for_the_next_pod,
+    a_container_that_keeps_an_old_mount_does_not_keep_the_next_pod_away,
+    a_device_becomes_no_other_volumes_while_it_is_staged,
+    statistics_are_of_the_volume,
+    leftovers_of_a_reboot_are_removed_if_they_are_empty_and_kept_if_not,
 }
 
 #[test]

@@ -84,17 +84,14 @@ pub(crate) fn write_marker(path: &str) -> String {
     )
 }
 
-/// One after the other: to make a cluster and a node takes longer than some of them. Each has volumes of its own.
-#[test]
-fn volumes_are_encrypted() {
-    let Some(mut world) = world() else { return };
-    // While nobody else writes plain text.
-    the_disks_hold_no_plain_text_and_the_volume_lives_as_others_do(&mut world);
-    a_wrong_key_or_use_is_refused_and_changes_nothing(&mut world);
-    freed_space_is_told_only_where_the_class_says_so(&mut world);
-    what_a_crash_left_is_taken_away_or_used(&mut world);
-    a_container_that_keeps_the_mapper_of_a_lost_volume_is_in_nobodys_way(&mut world);
-    keys_rotate_under_fio_and_the_old_ones_open_nothing_afterwards(&mut world);
+scenarios! {
+    mod on_a_node in world();
+    the_disks_hold_no_plain_text_and_the_volume_lives_as_others_do,
+    a_wrong_key_or_use_is_refused_and_changes_nothing,
+    freed_space_is_told_only_where_the_class_says_so,
+    what_a_crash_left_is_taken_away_or_used,
+    a_container_that_keeps_the_mapper_of_a_lost_volume_is_in_nobodys_way,
+    keys_rotate_under_fio_and_the_old_ones_open_nothing_afterwards,
 }
 
 fn the_disks_hold_no_plain_text_and_the_volume_lives_as_others_do(world: &mut World) {

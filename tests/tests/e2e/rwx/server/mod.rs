@@ -11,6 +11,8 @@ use ashlar_tests::e2e::csi::CsiNode;
 use ashlar_tests::e2e::uml::{Network, PROGRAMS};
 use ashlar_tests::e2e::{Cluster, have, report_stall, times, wait_until};
 
+use self::encrypted::a_share_outlives_its_servers_and_opens_with_its_key_only;
+
 const MINUTE: Duration = Duration::from_secs(60);
 /// Nodes whose pods use a share.
 const CLIENTS: u32 = 2;
@@ -367,38 +369,15 @@ fn writes_and_locks_outlive_the_death_of_the_servers_node() {
     report_stall("a failover", Duration::from_secs_f64(worst), STALL_MAX);
 }
 
-/// Runs a part of a test, and says so: if the test fails, the last part that is named did.
-fn part<P: FnOnce(&mut World)>(world: &mut World, part: P) {
-    println!("part: {}", std::any::type_name::<P>());
-    part(world);
-}
-
-/// One after the other, each with a share of its own: to make a cluster and nodes takes longer than most of them. What a server that was killed leaves
-/// to its node's kernel is on node 4 only.
-#[test]
-fn shares_live_move_and_end() {
-    let Some(mut world) = world() else { return };
-    let world = &mut world;
-    part(world, a_share_lives_on_the_kernels_server);
-    part(world, a_share_lives_on_ganesha);
-    part(world, a_mount_waits_until_the_address_leads_to_the_server);
-    part(
-        world,
-        a_frozen_server_that_wakes_up_after_its_successor_cannot_write,
-    );
-    part(
-        world,
-        a_server_that_is_killed_has_a_successor_on_the_same_node,
-    );
-    part(
-        world,
-        encrypted::a_share_outlives_its_servers_and_opens_with_its_key_only,
-    );
-    // It costs a node.
-    part(
-        world,
-        a_client_gets_rid_of_a_share_whose_server_is_gone_for_good,
-    );
+scenarios! {
+    mod shares in world();
+    a_share_lives_on_the_kernels_server,
+    a_share_lives_on_ganesha,
+    a_mount_waits_until_the_address_leads_to_the_server,
+    a_frozen_server_that_wakes_up_after_its_successor_cannot_write,
+    a_server_that_is_killed_has_a_successor_on_the_same_node,
+    a_share_outlives_its_servers_and_opens_with_its_key_only,
+    a_client_gets_rid_of_a_share_whose_server_is_gone_for_good,
 }
 
 fn a_frozen_server_that_wakes_up_after_its_successor_cannot_write(world: &mut World) {
