@@ -1,5 +1,5 @@
 #!/bin/sh
-# `make check`: formatting, lints and type checks of the Rust, shell and Python code.
+# `make check`: formatting, lints and type checks of the Rust, shell and Python code, the workflows and the dependencies.
 set -eu
 cd "$(dirname "$0")/.."
 target=${CARGO_TARGET_DIR:-target}
@@ -8,10 +8,17 @@ PATH=$(realpath "$target/dev-tools/bin"):$PATH
 
 cargo fmt --all --check
 # node-init.sh predates the check.
-find .ci packaging tests -name '*.sh' ! -name node-init.sh -exec shellcheck {} +
+find .ci packaging tests -name '*.sh' ! -name node-init.sh -exec shellcheck --external-sources {} +
 shellcheck .ci/run packaging/debian/*
-ruff check --no-cache --config .config/ruff.toml .ci tests
+ruff check --no-cache --config .config/ruff.toml .ci packaging tests
 # The same files, except tests, which need no annotations.
-ruff check --show-files --config .config/ruff.toml .ci | grep -v '/chart_[^/]*$' |
+ruff check --show-files --config .config/ruff.toml .ci packaging | grep -v '/chart_[^/]*$' |
     xargs mypy --strict --cache-dir "$target/dev-tools/mypy-cache"
+if command -v actionlint >/dev/null && command -v cargo-deny >/dev/null; then
+    actionlint .github/workflows/*.yml
+    cargo-deny --locked --log-level error check bans licenses sources
+else
+    echo "SKIPPED actionlint and cargo-deny: install them, or micromamba" | tee -a "${ASHLAR_SKIPPED_LOG:-/dev/null}" >&2
+    [ "${CI:-}" != true ]
+fi
 cargo clippy --workspace --keep-going --all-targets --features ashlar-cli/daemons --locked -- -D warnings
