@@ -5,8 +5,9 @@
 #
 # Arguments:
 #   BASE      a Debian 12 image, or what is like it, for the result
-#   BUILDER   an image with Rust 1.90 or newer and a C compiler
-#   BINARIES  build (compile here) or prebuilt (take release programs from ./dist)
+#   BUILDER   an image with Rust 1.90 or newer, a C compiler and Python 3.11 or newer
+#   BINARIES  build (compile here) or prebuilt (take release programs, and the output of packaging/notices.py
+#             as THIRD-PARTY-NOTICES.txt, from ./dist)
 ARG BASE=debian:bookworm-slim
 ARG BUILDER=rust:1.90-bookworm
 ARG BINARIES=build
@@ -19,10 +20,13 @@ RUN cargo build --release --locked -p metadata-raft -p storage-daemon -p nbd-cli
     && for program in metadata-raft storage-daemon nbd-client csi-driver ashlar ashlar-operator; do \
         strip --strip-unneeded -o "/out/$program" "target/release/$program" || exit 1; \
     done \
+    && cp LICENSE /out/LICENSE.txt \
+    && packaging/notices.py >/out/THIRD-PARTY-NOTICES.txt \
     && rm -rf target
 
 FROM scratch AS prebuilt
 COPY dist/ /out/
+COPY LICENSE /out/LICENSE.txt
 
 FROM ${BINARIES} AS binaries
 
@@ -33,6 +37,7 @@ FROM ${BASE} AS ashlar
 # Who may sign for an object storage: without any, backups have no client for S3, not even by http.
 COPY --from=authorities /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY --from=binaries /out/metadata-raft /out/storage-daemon /out/ashlar /out/ashlar-operator /out/nbd-client /usr/local/bin/
+COPY --from=binaries /out/*.txt /usr/share/doc/ashlar/
 # Nobody in particular. The storage daemon needs root for block devices, and says so in its pod.
 USER 65532:65532
 CMD ["/usr/local/bin/ashlar", "help"]
@@ -46,5 +51,6 @@ RUN apt-get update \
     && apt-get clean \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/log/apt /var/log/dpkg.log
 COPY --from=binaries /out/nbd-client /out/csi-driver /out/ashlar-operator /usr/local/bin/
+COPY --from=binaries /out/*.txt /usr/share/doc/ashlar/
 # Both run as root on nodes: they mount. The controller part of csi-driver runs as 65532, as its pod says.
 CMD ["/usr/local/bin/csi-driver", "--help"]

@@ -3,20 +3,23 @@ CARGO ?= cargo
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 BIN := $(TARGET)/release
 CHAOS ?= --seconds 3600
-DEMO_PROGRAMS := -p metadata-raft -p storage-daemon -p nbd-client -p ashlar-cli -p ashlar-bench
-PROGRAMS := $(DEMO_PROGRAMS) -p csi-driver -p ashlar-operator
+ARCHITECTURES ?= amd64 arm64
+SHIPPED := -p metadata-raft -p storage-daemon -p nbd-client -p ashlar-cli -p csi-driver -p ashlar-operator
+# The selected packages decide the features of all dependencies. Every release build selects the same
+# ones, so that none compiles again what another has.
+BUILD = $(CARGO) build --release --locked $(SHIPPED) -p ashlar-bench
 CLUSTER = $(TARGET)/debug/ashlar-kubernetes --tools "$$(.ci/install-go-tools.sh --directory)" --programs $(BIN) --directory $(TARGET)/kubernetes
 # Ceph is absent on a machine without apt.
 CONTENDERS = --baseline $(TARGET)/baseline $$([ ! -d $(TARGET)/ceph ] || echo --ceph $(TARGET)/ceph)
 
 .DEFAULT_GOAL := help
-.PHONY: help build install uninstall deb demo check test test-long docs sim fuzz chaos kubernetes conformance kubernetes-setup bench bench-quick bench-setup bench-counts bench-csi bench-backups images fmt clean-dev
+.PHONY: help build install uninstall deb release publish test-arm64 demo check check-api audit test test-long docs sim fuzz chaos kubernetes conformance kubernetes-setup bench bench-quick bench-setup bench-counts bench-csi bench-backups images fmt clean-dev
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 15
 
 build: ## Build the release binaries into target/release
-	$(CARGO) build --release --locked $(PROGRAMS)
+	$(BUILD)
 
 # It does not build, because root usually has no Rust toolchain.
 install: ## Install what `make build` built under PREFIX (default /usr/local), with man pages and systemd units
@@ -26,16 +29,37 @@ uninstall: ## Remove what `make install` installed
 	@packaging/install.sh --uninstall
 
 deb: build ## Build a Debian package in target/deb
-	@.ci/install-tools.sh install dpkg-dev binutils
+	@.ci/install-tools.sh install dpkg-dev binutils python3
 	@packaging/deb.sh $(BIN) $(TARGET)/deb
 
+release: ## Build the images, packages, chart and SBOMs of a release in target/dist; needs root
+	@changes=$$(git status --porcelain) && [ -z "$$changes" ] || { echo "make release needs a clean git checkout" >&2; exit 1; }
+	@set -e; built=; for architecture in $(ARCHITECTURES); do \
+		eval "$$(packaging/cross.sh $$architecture)"; \
+		$(BUILD) $(addprefix --bin ,metadata-raft storage-daemon nbd-client ashlar kubectl-ashlar csi-driver ashlar-operator); \
+		built="$$built $$architecture=$$BINARIES"; \
+	done; packaging/release.sh $(TARGET)/dist $$built
+
+publish: ## Push the images and the chart of `make release` to REGISTRY=HOST/PATH
+	@packaging/publish.sh $(TARGET)/dist '$(REGISTRY)'
+
+test-arm64: ## Run the arm64 files of `make release` under QEMU, on disks that amd64 wrote; needs root
+	@.ci/arm64.sh $(TARGET)/dist
+
 demo: ## Run fio on a replicated volume while killing a daemon and the metadata leader
-	$(CARGO) build --release --locked $(DEMO_PROGRAMS)
+	$(BUILD) $(addprefix --bin ,metadata-raft storage-daemon nbd-client ashlar ashlar-bench)
 	@.ci/install-tools.sh demo
 	@$(BIN)/ashlar-bench demo --directory $(TARGET)/ashlar-demo
 
-check: ## Check formatting, lints and types
+check: ## Check formatting, lints, types, workflows and the licences of dependencies
 	@.ci/lint.sh
+
+check-api: ## Check the client library's Rust API against the previous release
+	@.ci/check-api.sh
+
+audit: ## Check the dependencies against the RustSec database; needs the internet
+	@.ci/install-dev-tools.sh
+	@$(TARGET)/dev-tools/bin/cargo-deny --locked check advisories
 
 test: ## Run lints, unit tests, fixed simulator seeds and end-to-end tests; FILTER=text selects tests
 	@.ci/test.sh $(FILTER)

@@ -65,6 +65,9 @@ render cert-manager --set certificates.source=certManager,backups.enabled=true |
 render own-certificates --set certificates.source=existing,backups.enabled=true,certificates.hostDirectory=/etc/ashlar/tls \
     --set 'certificates.existingSecrets.metadata=a,certificates.existingSecrets.node=b,certificates.existingSecrets.client=c' \
     --set 'certificates.existingSecrets.controller=d,certificates.existingSecrets.admin=e' || fail "$(cat "$out/own-certificates.err")"
+render job --set certificates.source=job,networkPolicies.enabled=true --set 'networkPolicies.nodeCIDRs={10.0.0.0/8}' || fail "$(cat "$out/job.err")"
+sed -n '/^# two-nodes.yaml/,/^```/p' docs/install/two-nodes.md | sed '$d' >"$out/two-nodes.values"
+render two-nodes --values "$out/two-nodes.values" || fail "$(cat "$out/two-nodes.err")"
 render insecure --set certificates.enabled=false,metrics.enabled=false || fail "$(cat "$out/insecure.err")"
 for platform in "$chart"/platforms/*.yaml; do
     render "platform-$(basename "$platform" .yaml)" --values "$platform" || fail "$platform"
@@ -88,7 +91,7 @@ if .ci/kubernetes-schemas.sh "$out/schemas"; then
         kubeconform -skip SnapshotMetadataService -strict -summary -schema-location "$out/schemas/{{ .ResourceKind }}{{ .KindSuffix }}.json" "$@"
     }
     conform "$out/default.yaml" "$out/full.yaml" "$out/full-ipv6.yaml" "$out/quick.yaml" "$out/oldest.yaml" \
-        "$out/own-certificates.yaml" "$out/insecure.yaml" "$out/reused.yaml" "$out"/platform-*.yaml $chart/examples/*.yaml || fail "kubeconform"
+        "$out/own-certificates.yaml" "$out/job.yaml" "$out/insecure.yaml" "$out/reused.yaml" "$out"/platform-*.yaml $chart/examples/*.yaml || fail "kubeconform"
     ok "kubeconform -strict, custom resources included"
     sed 's/maxSurge/maxSurges/' "$out/default.yaml" >"$out/wrong.yaml"
     if conform "$out/wrong.yaml" >/dev/null; then fail "kubeconform accepts a misspelt field"; fi
@@ -161,7 +164,7 @@ refused "only one class" --values $chart/ci/full-values.yaml --set storageClasse
 ok "misspelt keys ($(wc -l <"$out/objects") objects) and wrong values are refused, with the reason"
 
 # --- safety of upgrades, in what is rendered ---
-python3 .ci/chart_rules.py "$out/default.yaml" "$out/full.yaml" "$out/cert-manager.yaml" "$out/own-certificates.yaml" "$out/insecure.yaml" || fail "rules of the chart"
+python3 .ci/chart_rules.py "$out/default.yaml" "$out/full.yaml" "$out/cert-manager.yaml" "$out/own-certificates.yaml" "$out/job.yaml" "$out/insecure.yaml" || fail "rules of the chart"
 ok "least privilege, hand-over and persistence are as they must be"
 
 python3 .ci/chart_upgrades.py $chart $version "$out/default.yaml" || fail "upgrades"
@@ -169,6 +172,9 @@ ok "an upgrade that would break what runs is refused, by what is in the cluster"
 
 python3 .ci/chart_settings.py $chart $version || fail "settings"
 ok "hooks, accounts, network policies, scheduling, threads and memory follow the values"
+
+python3 .ci/chart_release.py $chart $version || fail "the released chart"
+ok "a released chart pins its images, and its manifest has no keys"
 
 # --- metrics ---
 python3 .ci/chart_metrics.py docs/reference/metrics.md "$out/full.yaml" "$out" || fail "metrics of rules and dashboards"
@@ -188,7 +194,7 @@ if promtool check rules "$out/wrong/dashboards.yaml" >/dev/null 2>&1; then fail 
 ok "a misspelt metric and a malformed query are noticed"
 
 # --- programs ---
-python3 .ci/chart_flags.py "$programs" "$out/default.yaml" "$out/full.yaml" "$out/quick.yaml" "$out/own-certificates.yaml" "$out/insecure.yaml" -- \
+python3 .ci/chart_flags.py "$programs" "$out/default.yaml" "$out/full.yaml" "$out/quick.yaml" "$out/own-certificates.yaml" "$out/job.yaml" "$out/insecure.yaml" -- \
     docs/*.md docs/development/*.md docs/install/*.md docs/operations/*.md docs/recovery/*.md docs/reference/*.md \
     docs/runbooks/*.md docs/volumes/*.md README.md ARCHITECTURE.md CHANGELOG.md CONTRIBUTING.md ||
     fail "flags and paths"

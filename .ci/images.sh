@@ -1,6 +1,7 @@
 #!/bin/sh
 # The images of the Dockerfile: builds both on a Debian made here, without a container engine, and looks into them.
-# Usage: .ci/images.sh [DIRECTORY_OF_PROGRAMS]      checks images of programs that are already built
+# Usage: .ci/images.sh [PROGRAMS [DIRECTORY]]       checks images of programs that are already built, and writes them
+#                                                   there as OCI archives. packaging/cross.sh selects an architecture.
 #        .ci/images.sh base                         makes only the Debian, which needs no programs
 #        .ci/images.sh compile [DIRECTORY]          compiles in a builder made here (with this machine's Rust), then
 #                                                   checks, and writes the images there as OCI archives
@@ -17,11 +18,15 @@ if [ "${1:-}" = base ]; then
 elif [ "${1:-}" = compile ]; then
     mode=compile
     shift
-    destination=${1:-${CARGO_TARGET_DIR:-target}/images/out}
-    mkdir -p "$destination"
-    destination=$(cd "$destination" && pwd)
+    set -- "" "${1:-${CARGO_TARGET_DIR:-target}/images/out}"
 fi
+destination=${2:+$(realpath -m "$2")}
+native=$(dpkg --print-architecture 2>/dev/null || true)
+architecture=${ARCHITECTURE:-$native}
 work=${CARGO_TARGET_DIR:-target}/images
+[ "$architecture" = "$native" ] || work=$work-$architecture
+# The images have their own libraries.
+unset QEMU_LD_PREFIX
 mkdir -p "$work"
 work=$(cd "$work" && pwd)
 # After so many days the base is made again, and with it everything on top.
@@ -59,7 +64,7 @@ buildah() {
 # With the machine's own network, DNS and sources of packages, as apt has them.
 build() {
     # shellcheck disable=SC2086 # options
-    buildah bud --isolation chroot --network host --layers --format oci --quiet $apt_options \
+    buildah bud --isolation chroot --network host --layers --format oci --quiet --arch "$architecture" --pull-never $apt_options \
         --build-arg "BASE=localhost/ashlar-base:$suite" "$@" >/dev/null
 }
 trees=
@@ -80,7 +85,7 @@ trap cleanup EXIT
 trap 'exit 1' INT TERM
 # A container of IMAGE; its name is in $container, its tree in $tree.
 from() {
-    container=$(buildah from --pull-never "$1")
+    container=$(buildah from --pull-never --arch "$architecture" "$1")
     tree=$(buildah mount "$container")
 }
 # Runs the shell's standard input in the container, as the image's user; arguments are options.
@@ -130,7 +135,7 @@ make_base() {
     trees="$trees $tree"
     rm -rf "$tree"
     # shellcheck disable=SC2086 # no argument or one
-    debootstrap --variant=minbase $suite "$tree" $mirror >"$work/debootstrap.log" 2>&1 || {
+    debootstrap --arch="$architecture" --variant=minbase $suite "$tree" $mirror >"$work/debootstrap.log" 2>&1 || {
         tail -n 20 "$work/debootstrap.log" >&2
         return 1
     }
@@ -147,7 +152,7 @@ make_base() {
     tar -C "$tree" --numeric-owner -cf "$archive" .
     container=$(buildah from scratch)
     buildah add --quiet "$container" "$archive" / >/dev/null
-    buildah config --cmd bash --env PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin "$container"
+    buildah config --arch "$architecture" --cmd bash --env PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin "$container"
     # What was mended since that release.
     # shellcheck disable=SC2086 # options
     inside $apt_options >"$work/upgrade.log" 2>&1 <<'END' || {
@@ -185,7 +190,7 @@ if [ "$mode" = compile ]; then
         inside $apt_options <<'END'
 export DEBIAN_FRONTEND=noninteractive
 apt-get update -qq
-apt-get install -y -qq --no-install-recommends gcc libc6-dev binutils ca-certificates >/dev/null
+apt-get install -y -qq --no-install-recommends gcc libc6-dev binutils ca-certificates python3 >/dev/null
 rm -rf /var/lib/apt/lists/*
 END
         toolchain=$(rustc --print sysroot)
@@ -209,8 +214,10 @@ else
     mkdir -p "$context/dist"
     for program in metadata-raft storage-daemon ashlar ashlar-operator nbd-client csi-driver; do
         [ -x "$programs/$program" ] || fail "$programs/$program is not built"
-        strip --strip-unneeded -p -o "$context/dist/$program" "$programs/$program"
+        "${STRIP:-strip}" --strip-unneeded -p -o "$context/dist/$program" "$programs/$program"
     done
+    cp LICENSE "$context"
+    packaging/notices.py >"$context/dist/THIRD-PARTY-NOTICES.txt"
     # The builder is not used, but must not be asked of a registry either.
     set -- --build-arg "BUILDER=localhost/ashlar-base:$suite" --build-arg BINARIES=prebuilt
 fi
@@ -275,6 +282,7 @@ packages_of "$base" >"$work/base.packages"
 [ "$base_size" -le $base_max ] || fail "the base has $base_size MiB, more than $base_max"
 ok "the base: $base_size MiB"
 
+licences=$(printf './usr/share/doc/ashlar/%s.txt\n' LICENSE THIRD-PARTY-NOTICES | tr '\n' ' ')
 from localhost/ashlar
 # Before anything runs in it: buildah writes /etc/hosts and the like then.
 added=$(files_of "$tree" | comm -13 "$work/base.files" - | tr '\n' ' ')
@@ -282,7 +290,7 @@ added=$(files_of "$tree" | comm -13 "$work/base.files" - | tr '\n' ' ')
 [ "$(echo "id -u; id -g" | inside | tr '\n' :)" = 65532:65532: ] || fail "a process of ashlar is not 65532:65532"
 ok "ashlar runs as 65532:65532"
 all_run metadata-raft storage-daemon ashlar ashlar-operator nbd-client
-[ "$added" = "./etc/ssl/certs/ca-certificates.crt ./usr/local/bin/ashlar ./usr/local/bin/ashlar-operator ./usr/local/bin/metadata-raft ./usr/local/bin/nbd-client ./usr/local/bin/storage-daemon " ] || fail "ashlar has more than its programs: $added"
+[ "$added" = "./etc/ssl/certs/ca-certificates.crt ./usr/local/bin/ashlar ./usr/local/bin/ashlar-operator ./usr/local/bin/metadata-raft ./usr/local/bin/nbd-client ./usr/local/bin/storage-daemon $licences" ] || fail "ashlar has more than its programs: $added"
 nothing_needless "$tree" ashlar
 asks_debian "$tree" ashlar
 size=$(programs_of "$tree" ashlar)
@@ -304,10 +312,10 @@ END
 ok "ashlar has a client for S3"
 
 from localhost/ashlar-node
-added=$(files_of "$tree" | comm -13 "$work/base.files" - | grep /usr/local/ | tr '\n' ' ')
+added=$(files_of "$tree" | comm -13 "$work/base.files" - | grep -e /usr/local/ -e /doc/ashlar/ | tr '\n' ' ')
 [ -L "$tree/etc/mtab" ] || fail "ashlar-node has no /etc/mtab, which NFS-Ganesha needs"
 all_run nbd-client csi-driver ashlar-operator
-[ "$added" = "./usr/local/bin/ashlar-operator ./usr/local/bin/csi-driver ./usr/local/bin/nbd-client " ] || fail "ashlar-node has other programs: $added"
+[ "$added" = "./usr/local/bin/ashlar-operator ./usr/local/bin/csi-driver ./usr/local/bin/nbd-client $licences" ] || fail "ashlar-node has other programs: $added"
 nothing_needless "$tree" ashlar-node
 asks_debian "$tree" ashlar-node
 size=$(programs_of "$tree" ashlar-node)
@@ -341,7 +349,8 @@ rm /tmp/luks
 END
 ok "ashlar-node has what its programs start: $spawned"
 
-if [ "$mode" = compile ]; then
+if [ -n "$destination" ]; then
+    mkdir -p "$destination"
     for image in ashlar ashlar-node; do
         buildah push --quiet "localhost/$image" "oci-archive:$destination/$image.tar:$image" >/dev/null
         ok "$destination/$image.tar: $(du -m "$destination/$image.tar" | cut -f 1) MiB"

@@ -14,7 +14,7 @@ demo="fio libnbd-bin qemu-utils"
 lint="shellcheck python3-venv"
 images="buildah debootstrap binutils"
 kubernetes="$images user-mode-linux busybox kmod iproute2 iptables nftables e2fsprogs openssl procps python3-yaml"
-kubernetes="$kubernetes crun containernetworking-plugins dropbear-bin openssh-client systemd dbus"
+kubernetes="$kubernetes crun containernetworking-plugins dropbear-bin openssh-client systemd dbus postgresql-15"
 all="$demo $images $lint dpkg-dev g++ tini strace openssl python3-libnbd nbd-client e2fsprogs xfsprogs cryptsetup-bin user-mode-linux qemu-system-x86 busybox kmod iproute2 iptables nftables util-linux nfs-common nfs-kernel-server nfs-ganesha nfs-ganesha-vfs postgresql postgresql-contrib python3-yaml chromium zstd bzip2"
 
 skipped() {

@@ -1,6 +1,7 @@
 #!/bin/sh
 # Prepares the cluster of tests/kubernetes: Kubernetes, the CSI sidecars and the conformance suite, built from their Go
-# modules; Debian's containerd and runc, extracted but not installed; and all images.
+# modules; Debian's containerd and runc, extracted but not installed; all images; and a release for this
+# machine's architecture.
 # Usage: .ci/kubernetes.sh [DIRECTORY]      DIRECTORY has Ashlar's binaries. Prints the output directory.
 # `make kubernetes-setup` builds what it needs, and runs it.
 set -eu
@@ -20,10 +21,10 @@ fail() {
     tools=$(.ci/install-go-tools.sh --directory)/kubernetes
 
     # Without them there is no cluster.
-    CI=true .ci/install-tools.sh extract "$tools/debian" containerd runc
+    CI=true .ci/install-tools.sh extract "$tools/debian" containerd runc docker-registry
 
     # --- images, each in an archive that containerd reads ---
-    .ci/images.sh "$programs"
+    packaging/release.sh "$tools/dist" "$(dpkg --print-architecture)=$programs"
     mkdir -p "$tools/images"
     rm -f "$tools/images"/*
     buildah() {
@@ -77,6 +78,18 @@ print(value)' $chart/values.yaml "$@"
     upstream=registry.k8s.io/e2e-test-images
     set -- "$@" "localhost/toolbox:1,$upstream/busybox:1.37.0-1,$upstream/glibc-dns-testing:2.0.0,$upstream/nginx:1.15-4=$toolbox" \
         "$upstream/agnhost:2.63.0,registry.k8s.io/pause:3.10.2=$tools/bin/agnhost"
+    # The tutorial's database.
+    postgres=$tools/postgres
+    rm -rf "$postgres"
+    mkdir -p "$postgres/usr/local/bin"
+    for program in initdb postgres psql pg_isready; do
+        ln -s /usr/lib/postgresql/15/bin/$program "$postgres/usr/local/bin"
+        ldd /usr/lib/postgresql/15/bin/$program | sed -n 's|.*=> \(/usr\)\{0,1\}\(/[^ ]*\) .*|/usr\2|p'
+    done | sort -u | xargs cp -L --parents -t "$postgres"
+    tar -C / --exclude=bitcode --exclude=man -cf - usr/lib/postgresql/15 usr/share/postgresql/15 usr/share/zoneinfo/Etc |
+        tar -C "$postgres" -xf -
+    cp tests/kubernetes/cluster/postgres.sh "$postgres/entrypoint"
+    set -- "$@" "docker.io/library/postgres:15=$postgres"
     python3 .ci/kubernetes_images.py "$tools/images/base.tar" "$tools/images/others.tar" "$@"
     rm "$tools/images/base.tar"
 

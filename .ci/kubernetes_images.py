@@ -3,7 +3,7 @@
 Usage: kubernetes_images.py BASE.tar OUT.tar IMAGE[,IMAGE...]=PROGRAM...     BASE.tar: an archive with one image, on which all of them are
 
 The program is in the image's root, under its name, and is what runs. Without one: nothing does, for ever, as in a pod's first container.
-A directory in its place is copied to the image's root, and a shell runs by default.
+A directory in its place is copied to the image's root, and its file `entrypoint` runs, or else a shell.
 """
 
 import hashlib
@@ -52,6 +52,7 @@ def main():
                 layers.append(f"{digest}.tar")
                 digests.append(f"sha256:{digest}")
                 command = None if program.is_dir() else [f"/{program.name}"]
+                command = ["/entrypoint"] if (program / "entrypoint").exists() else command
             own = {
                 "architecture": config["architecture"],
                 "os": config["os"],

@@ -1,5 +1,6 @@
 #!/bin/sh
-# Packages built binaries as a .deb, and prints its path. It needs dpkg-dev and binutils.
+# Packages built binaries as a .deb, and prints its path. It needs cargo, python3, dpkg-dev and binutils.
+# For another architecture, first evaluate cross.sh.
 # Usage: [MAINTAINER='NAME <EMAIL>'] packaging/deb.sh BINARY_DIRECTORY OUTPUT_DIRECTORY
 set -eu
 umask 022
@@ -10,18 +11,19 @@ trap 'rm -rf "$work"' EXIT
 root=$work/debian/ashlar
 
 DESTDIR=$root PREFIX=/usr "$here/install.sh" "$1"
-strip --strip-unneeded "$root"/usr/bin/*
+"${STRIP:-strip}" --strip-unneeded "$root"/usr/bin/*
 gzip -9n "$root"/usr/share/man/man1/*.1
 mv "$root/usr/share/zsh/site-functions" "$root/usr/share/zsh/vendor-completions"
 install -D -m 644 "$here/systemd/ashlar.default" "$root/etc/default/ashlar"
 install -m 644 "$here/../LICENSE" "$root/usr/share/doc/ashlar/copyright"
+"$here/notices.py" >"$root/usr/share/doc/ashlar/THIRD-PARTY-NOTICES.txt"
 
 version=$("$1/ashlar" --version | cut -d ' ' -f 2)
-architecture=$(dpkg --print-architecture)
+architecture=${ARCHITECTURE:-$(dpkg --print-architecture)}
 # dpkg-shlibdeps runs only in a source package.
 touch "$work/debian/control"
 mkdir "$root/DEBIAN"
-depends=$(cd "$work" && dpkg-shlibdeps -O debian/ashlar/usr/bin/*)
+depends=$(cd "$work" && DEB_HOST_ARCH=$architecture dpkg-shlibdeps -O ${QEMU_LD_PREFIX:+"-l$QEMU_LD_PREFIX/lib"} debian/ashlar/usr/bin/*)
 cat >"$root/DEBIAN/control" <<END
 Package: ashlar
 Version: $version

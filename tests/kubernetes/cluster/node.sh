@@ -148,7 +148,8 @@ echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables
 PATH=$tools/bin:$tools/debian/usr/bin:$tools/debian/usr/sbin:/usr/sbin:/usr/bin
 export PATH
 echo "exec dropbear -F -s -r /var/ssh.key -p 10.77.0.10$number:22" >/etc/dropbear.sh
-echo "exec containerd" >/etc/containerd.sh
+# The test registry has the API server's certificate.
+echo "SSL_CERT_FILE=/etc/kubernetes.crt exec containerd" >/etc/containerd.sh
 cat >/etc/kube-proxy.sh <<END
 exec kube-proxy --kubeconfig=/etc/kubeconfig --hostname-override=$name --proxy-mode=$proxy_mode --cluster-cidr=10.244.0.0/16 \\
     --conntrack-max-per-core=0 --conntrack-tcp-timeout-established=0 --conntrack-tcp-timeout-close-wait=0

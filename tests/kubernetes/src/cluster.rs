@@ -90,9 +90,13 @@ impl Cluster {
         command.args(["--target", &self.init, "--net"]);
         command.arg(built.unwrap_or_else(|| name.into()));
         let path = std::env::var_os("PATH").unwrap_or_default();
-        let path = [self.programs.clone(), self.prepared("bin")]
-            .into_iter()
-            .chain(std::env::split_paths(&path));
+        let path = [
+            self.programs.clone(),
+            self.prepared("bin"),
+            self.tools.clone(),
+        ]
+        .into_iter()
+        .chain(std::env::split_paths(&path));
         command.env("PATH", std::env::join_paths(path).unwrap());
         command.env("KUBECONFIG", self.path("admin.conf"));
         command.env("KUBECACHEDIR", self.path("cache"));

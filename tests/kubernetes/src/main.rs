@@ -7,6 +7,7 @@ mod conformance;
 mod kubectl;
 mod manual;
 mod process;
+mod registry;
 mod release;
 mod s3;
 mod scenarios;

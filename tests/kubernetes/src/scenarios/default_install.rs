@@ -3,7 +3,7 @@
 
 use serde_json::json;
 
-use crate::cluster::{DISKLESS_WORKER, Node, STORAGE_WORKER};
+use crate::cluster::{Cluster, DISKLESS_WORKER, Node, STORAGE_WORKER};
 use crate::kubectl::{list, text};
 use crate::process::wait_until;
 use crate::release::Release;
@@ -13,19 +13,36 @@ const REGISTRY: &str = "--set=image.registry=ghcr.io/ashlar-storage";
 const NODES: [Node; 3] = [Node(1), Node(2), Node(3)];
 const FILE_SYSTEM_MIB: u64 = 3072;
 
-pub fn run(release: &Release<'_>) {
-    let (cluster, kubectl) = (release.cluster, release.cluster.kubectl());
-    let admit = |node: Node| {
-        let mount =
-            format!("mount -t tmpfs -o size={FILE_SYSTEM_MIB}M state /var/lib/ashlar/daemon");
-        cluster.on(node, &format!("mkdir -p /var/lib/ashlar/daemon && {mount}"));
-        kubectl.run(&format!("taint node {node} test.ashlar.io/kind-"));
-    };
-    // Only the workload may use a worker, so that Ashlar has one node.
-    kubectl.run(&format!(
+/// Lets Ashlar use a control node, with a small file system for its disk file.
+pub(super) fn admit(cluster: &Cluster, node: Node) {
+    let mount = format!("mount -t tmpfs -o size={FILE_SYSTEM_MIB}M state /var/lib/ashlar/daemon");
+    cluster.on(node, &format!("mkdir -p /var/lib/ashlar/daemon && {mount}"));
+    cluster
+        .kubectl()
+        .run(&format!("taint node {node} test.ashlar.io/kind-"));
+}
+
+/// Keeps all pods off the workers that do not tolerate it.
+pub(super) fn reserve_workers(cluster: &Cluster) {
+    cluster.kubectl().run(&format!(
         "taint node {STORAGE_WORKER} {DISKLESS_WORKER} test.ashlar.io/kind=worker:NoSchedule"
     ));
-    admit(NODES[0]);
+}
+
+/// Starts the writer `first` on a reserved worker.
+pub(super) fn start_writer(cluster: &Cluster) -> Writer<'_> {
+    let writer = Writer::new(cluster, "first", "ashlar", "ReadWriteOnce");
+    let mut pod = pinned(writer.pod(), DISKLESS_WORKER);
+    pod["spec"]["tolerations"] = json!([{ "key": "test.ashlar.io/kind", "operator": "Exists" }]);
+    cluster.kubectl().apply(&pod);
+    writer.wait_progress(DISKLESS_WORKER, 5);
+    writer
+}
+
+pub fn run(release: &Release<'_>) {
+    let (cluster, kubectl) = (release.cluster, release.cluster.kubectl());
+    reserve_workers(cluster);
+    admit(cluster, NODES[0]);
     release.install_with(REGISTRY, &[]);
     release.wait_condition(NODES[0], "Serving", "Serving");
     release
@@ -36,13 +53,11 @@ pub fn run(release: &Release<'_>) {
     assert!(why.contains("nbd"), "{why}");
     release.wait_condition(DISKLESS_WORKER, "Attachable", "Attachable");
 
-    let writer = Writer::new(cluster, "first", "ashlar", "ReadWriteOnce");
-    let mut pod = pinned(writer.pod(), DISKLESS_WORKER);
-    pod["spec"]["tolerations"] = json!([{ "key": "test.ashlar.io/kind", "operator": "Exists" }]);
-    kubectl.apply(&pod);
-    writer.wait_progress(DISKLESS_WORKER, 5);
+    let writer = start_writer(cluster);
 
-    NODES[1..].iter().copied().for_each(admit);
+    for node in &NODES[1..] {
+        admit(cluster, *node);
+    }
     wait_until("a member and a replica on each node", || {
         let is_spread = release.member_nodes() == NODES.map(|node| node.to_string());
         (is_spread && release.query("volume list")[0]["replicas_in_sync"] == 3).then_some(())

@@ -6,6 +6,7 @@ mod backups;
 mod default_install;
 mod drain_guard;
 mod features;
+mod manifest;
 mod many_nodes;
 mod mirroring;
 mod move_claim;
@@ -17,6 +18,7 @@ mod rwx_failover;
 mod shutdown;
 mod slow_link;
 mod snapshots;
+mod tutorial;
 
 use std::time::Instant;
 
@@ -49,6 +51,8 @@ pub enum Scenario {
     ReplaceNodes,
     ReplaceNodesOperatorKilled,
     DefaultInstall,
+    Tutorial,
+    Manifest,
 }
 
 /// What a scenario starts from.
@@ -58,6 +62,7 @@ enum Setup {
     Mixed,
     /// Likewise, with disks and members on three control nodes, which can be replaced.
     NodePool,
+    /// A cluster of its own, without Ashlar.
     NoRelease,
 }
 
@@ -69,7 +74,7 @@ impl Scenario {
             | Self::ReimageNodes
             | Self::ReplaceNodes
             | Self::ReplaceNodesOperatorKilled => Setup::NodePool,
-            Self::DefaultInstall => Setup::NoRelease,
+            Self::DefaultInstall | Self::Tutorial | Self::Manifest => Setup::NoRelease,
             _ => Setup::Mixed,
         }
     }
@@ -95,6 +100,8 @@ impl Scenario {
             Self::ReplaceNodes => node_pool::replace(release, false),
             Self::ReplaceNodesOperatorKilled => node_pool::replace(release, true),
             Self::DefaultInstall => default_install::run(release),
+            Self::Tutorial => tutorial::run(release),
+            Self::Manifest => manifest::run(release),
         }
     }
 }
@@ -120,7 +127,8 @@ impl Setup {
 pub fn run(open: impl Fn() -> Cluster, selected: &[Scenario]) {
     let mut scenarios = Scenario::value_variants().to_vec();
     scenarios.retain(|scenario| selected.is_empty() || selected.contains(scenario));
-    for group in scenarios.chunk_by(|a, b| a.setup() == b.setup()) {
+    for group in scenarios.chunk_by(|a, b| a.setup() == b.setup() && a.setup() != Setup::NoRelease)
+    {
         let (cluster, setup) = (open(), group[0].setup());
         let release = setup.release(&cluster);
         for scenario in group {
