@@ -7,4 +7,4 @@ if [ "$(id -u)" = 0 ]; then
 fi
 cd /
 [ -e "$PGDATA/PG_VERSION" ] || initdb --username=postgres --auth-local=trust --auth-host=reject
-exec postgres -c jit=off
+exec postgres -c jit=off -c 'listen_addresses=*'
