@@ -5,7 +5,7 @@ BIN := $(TARGET)/release
 CHAOS ?= --seconds 3600
 ARCHITECTURES ?= amd64 arm64
 SHIPPED := -p metadata-raft -p storage-daemon -p nbd-client -p ashlar-cli -p csi-driver -p ashlar-operator
-# The selected packages decide the features of all dependencies. Every release build selects the same
+# The selected packages decide the features of all dependencies. Build, demo and release select the same
 # ones, so that none compiles again what another has.
 BUILD = $(CARGO) build --release --locked $(SHIPPED) -p ashlar-bench
 CLUSTER = $(TARGET)/debug/ashlar-kubernetes --tools "$$(.ci/install-go-tools.sh --directory)" --programs $(BIN) --directory $(TARGET)/kubernetes

@@ -12,6 +12,7 @@ cd "$(dirname "$0")/.."
 for field in version appVersion; do
     grep -qx "$field: $version" charts/ashlar/Chart.yaml || fail "$field in Chart.yaml is not $version, as in Cargo.toml"
 done
+[ ! -e "$output" ] || [ -e "$output/ashlar-$version.oci.tar" ] || fail "$output is no build of $version; move it away"
 need_release_tools
 CI=true .ci/install-tools.sh install dpkg-dev
 .ci/install-conda.sh "$target/syft" syft=1.44.0
@@ -61,7 +62,6 @@ daemons=$(digest "oci-archive:$files/ashlar-$version.oci.tar")
 node=$(digest "oci-archive:$files/ashlar-node-$version.oci.tar")
 packaging/chart.py charts/ashlar "$files" --daemons "$daemons" --node "$node" ${REGISTRY:+--registry "$REGISTRY"}
 write_checksums "$files"
-[ ! -e "$output" ] || [ -e "$output/SHA256SUMS" ] || fail "$output exists, and is no earlier release"
 rm -rf "$output"
 mkdir -p "${output%/*}"
 mv "$files" "$output"
