@@ -39,19 +39,20 @@ for module in /modules/*; do insmod "$module"; done
 mount -t devtmpfs dev /dev && mount -t ext4 /dev/vda /root
 mount -t devtmpfs dev /root/dev && mount -t proc proc /root/proc && mount -t sysfs sys /root/sys
 ip link set lo up
-PATH=/usr/sbin:/usr/bin /busybox chroot /root /bin/sh /steps.sh overwrite && echo "the guest has passed"
+PATH=/usr/sbin:/usr/bin /busybox chroot /root /bin/sh -c 'dpkg --install /ashlar.deb && sh /steps.sh overwrite' &&
+    echo "the guest has passed"
 sync
 poweroff -f
 END
 chmod +x initramfs/init
 (cd initramfs && find . | cpio --quiet -o -H newc) >initramfs.cpio
 
-# The guest's root is the node image, with the package on top.
+# The guest's root is the node image, in which it installs the package.
 skopeo --override-arch arm64 copy --quiet "oci-archive:$release/ashlar-node-$version.oci.tar" dir:image
 for layer in $(skopeo inspect --format '{{range .Layers}}{{.}} {{end}}' dir:image); do
     tar -C root -xf "image/${layer#sha256:}"
 done
-dpkg-deb --extract "$release/ashlar_${version}_arm64.deb" root
+cp "$release/ashlar_${version}_arm64.deb" root/ashlar.deb
 dpkg-deb --extract "$release/ashlar_${version}_amd64.deb" amd64
 cp "$steps" root
 

@@ -24,6 +24,8 @@ architecture=${ARCHITECTURE:-$(dpkg --print-architecture)}
 touch "$work/debian/control"
 mkdir "$root/DEBIAN"
 depends=$(cd "$work" && DEB_HOST_ARCH=$architecture dpkg-shlibdeps -O ${QEMU_LD_PREFIX:+"-l$QEMU_LD_PREFIX/lib"} debian/ashlar/usr/bin/*)
+# The target has these libraries under other names than the cross toolchain.
+depends=$(echo "$depends" | sed -e "s/-$architecture-cross//g" -e "s/:$architecture//g")
 cat >"$root/DEBIAN/control" <<END
 Package: ashlar
 Version: $version
