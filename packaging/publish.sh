@@ -16,9 +16,11 @@ need_release_tools
 
 # A version never changes its meaning. Publishing the same images again completes an interrupted run.
 for image in ashlar ashlar-node; do
-    if skopeo inspect --raw "docker://$registry/$image:$version" >/dev/null 2>&1; then
+    if error=$(skopeo inspect --raw "docker://$registry/$image:$version" 2>&1 >/dev/null); then
         [ "$(digest "docker://$registry/$image:$version")" = "$(digest "oci-archive:$release/$image-$version.oci.tar")" ] ||
             fail "$registry/$image:$version exists with other contents; raise the version"
+    elif ! echo "$error" | grep -Eqi 'manifest unknown|name unknown|not found'; then
+        fail "cannot tell whether $registry/$image:$version exists: $error"
     fi
 done
 for image in ashlar ashlar-node; do
