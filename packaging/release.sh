@@ -12,7 +12,8 @@ cd "$(dirname "$0")/.."
 for field in version appVersion; do
     grep -qx "$field: $version" charts/ashlar/Chart.yaml || fail "$field in Chart.yaml is not $version, as in Cargo.toml"
 done
-[ ! -e "$output" ] || [ -e "$output/ashlar-$version.oci.tar" ] || fail "$output is no build of $version; move it away"
+[ ! -e "$output" ] || ls "$output"/ashlar-node-*.oci.tar >/dev/null 2>&1 ||
+    fail "$output is no earlier release; move it away"
 need_release_tools
 CI=true .ci/install-tools.sh install dpkg-dev
 .ci/install-conda.sh "$target/syft" syft=1.44.0
