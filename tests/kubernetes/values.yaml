@@ -8,6 +8,8 @@ metadata:
 storage:
   disks: [/var/lib/disks/*]
   extraHostPaths: [/var/lib/disks]
+  # A worker has one CPU, on which an upgrade must fit a second nbd-client pod.
+  resources: { requests: { cpu: 400m } }
   tolerations: *tolerations
 nbdClient:
   nodeSelector: { test.ashlar.io/kind: worker }
