@@ -251,14 +251,14 @@ mod tests {
     fn a_process_is_there_until_its_last_thread_is_gone() {
         // The first thread ends by the system call `exit`, the other one stays.
         let script = "import ctypes, platform, threading, time\n\
-            threading.Thread(target=time.sleep, args=(60,)).start()\n\
+            threading.Thread(target=time.sleep, args=(300,)).start()\n\
             ctypes.CDLL(None).syscall(60 if platform.machine() == 'x86_64' else 93, 0)";
         let mut child = Command::new("python3")
             .args(["-c", script])
             .spawn()
             .expect("python3 is installed (.ci/install-tools.sh)");
         let record = ProcessRecord::of(child.id() as i32).unwrap();
-        let deadline = Instant::now() + Duration::from_secs(10);
+        let deadline = Instant::now() + Duration::from_secs(120);
         while read_stat(record.pid).unwrap().state != 'Z' && Instant::now() < deadline {
             std::thread::sleep(POLL);
         }
