@@ -46,6 +46,7 @@ def installed():
 
 objects = {"secrets": [], "services": [], "daemonsets": list(installed())}
 controller_arguments: list[str] = []
+ca_labels: dict[str, str] = {}
 
 
 class Api(http.server.BaseHTTPRequestHandler):
@@ -59,6 +60,8 @@ class Api(http.server.BaseHTTPRequestHandler):
             code, answer = 200, {"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": group, "resources": resources}
         elif path.endswith("/configmaps/ashlar-scripts"):
             code, answer = 200, SCRIPTS
+        elif path.endswith("/secrets/ashlar-ca") and ca_labels:
+            code, answer = 200, {"apiVersion": "v1", "kind": "Secret", "metadata": {"labels": ca_labels}}
         elif path.endswith("/deployments/ashlar-csi-controller"):
             template = {"spec": {"containers": [{"args": controller_arguments}, {"name": "sidecar"}]}}
             code, answer = 200, {"apiVersion": "apps/v1", "kind": "Deployment", "spec": {"template": template}}
@@ -116,6 +119,13 @@ def main():
         done = upgrade(server, f"csi.podFailover.enabled={value}")
         if done.returncode != 0 or ("- --pod-failover" in done.stdout) != is_on:
             print(f"WRONG csi.podFailover.enabled={value}, on before: {was_on}: {done.stderr.strip()}")
+            problems += 1
+    for label, is_refused in ("helm.sh/chart", True), ("app.kubernetes.io/name", False):
+        ca_labels.clear()
+        ca_labels[label] = "ashlar"
+        done = upgrade(server, "certificates.enabled=true,certificates.source=job")
+        if (done.returncode != 0, "from helm to job" in done.stderr) != (is_refused, is_refused):
+            print(f"WRONG certificates.source=job, with a CA labeled {label}: {done.stderr.strip() or 'accepted'}")
             problems += 1
     sys.exit(bool(problems))
 

@@ -22,8 +22,23 @@ fn check(script: &str, arguments: &[&str]) {
 }
 
 #[test]
-fn chart() {
-    check("chart.sh", &[]);
+fn chart_renders_valid_objects() {
+    check("chart.sh", &["objects"]);
+}
+
+#[test]
+fn chart_refuses_wrong_values() {
+    check("chart.sh", &["refusals"]);
+}
+
+#[test]
+fn chart_follows_its_values() {
+    check("chart.sh", &["settings"]);
+}
+
+#[test]
+fn chart_pods_run() {
+    check("chart.sh", &["pods"]);
 }
 
 #[test]
