@@ -1,7 +1,7 @@
 #!/bin/sh
 # The chart: lint, rendering, schemas of Kubernetes, what the values' schema must refuse, flags and paths against the
 # programs, metrics against their reference, alerts by Prometheus' own tool, the pods with the real programs.
-# Usage: .ci/chart.sh [DIRECTORY_OF_PROGRAMS [objects|refusals|settings|pods]]
+# Usage: .ci/chart.sh [DIRECTORY_OF_PROGRAMS [rendering|refusals|settings|pods]]
 set -eu
 cd "$(dirname "$0")/.."
 programs=${1:-${CARGO_TARGET_DIR:-target}/debug}
@@ -38,7 +38,7 @@ python3 -c 'import yaml' 2>/dev/null || PATH=/usr/bin:$PATH
 python3 -c 'import yaml' || skip "the chart: python3 has no yaml (Debian: python3-yaml)"
 
 # The rendered objects, against Kubernetes, Prometheus and the programs.
-objects() {
+rendering() {
     command -v promtool >/dev/null || .ci/install-tools.sh extract "$debian" prometheus
     command -v kubeconform >/dev/null || skip "the chart: there is no kubeconform"
     command -v promtool >/dev/null || skip "the chart: there is no promtool"
@@ -227,7 +227,7 @@ pods() {
     ok "the rendered pods run with the real programs"
 }
 
-for part in ${2:-objects refusals settings pods}; do
+for part in ${2:-rendering refusals settings pods}; do
     out=${CARGO_TARGET_DIR:-target}/chart/$part
     mkdir -p "$out"
     $part

@@ -23,7 +23,7 @@ fn check(script: &str, arguments: &[&str]) {
 
 #[test]
 fn chart_renders_valid_objects() {
-    check("chart.sh", &["objects"]);
+    check("chart.sh", &["rendering"]);
 }
 
 #[test]
