@@ -70,14 +70,21 @@ pub fn serving(seen: &Sighting<'_>) -> Option<Condition> {
 /// Whether pods on the node can use volumes.
 pub fn attachable(seen: &Sighting<'_>) -> Option<Condition> {
     let pod = seen.client?;
-    let (holds, reason, message) = match (report(pod, "check"), problem(pod)) {
-        (Some(report), _) => (
+    let report = report(pod, "check");
+    let fallback = report
+        .as_ref()
+        .and_then(|r| r.strip_prefix("LoopDevices: "));
+    let (holds, reason, message) = match (&report, problem(pod)) {
+        (Some(report), _) if fallback.is_none() => (
             false,
             "KernelUnsupported",
             format!("{report}. Then delete the nbd-client pod"),
         ),
         (_, Some(problem)) => (false, "ClientFailing", problem),
-        _ if pod_is_ready(pod) => (true, "Attachable", String::new()),
+        _ if pod_is_ready(pod) => match fallback {
+            Some(why) => (true, "LoopDevices", why.to_owned()),
+            None => (true, "Attachable", String::new()),
+        },
         _ => (
             false,
             "ClientNotReady",
