@@ -21,8 +21,9 @@ jobs:
         env:
           PASSWORD: ${{ secrets.REGISTRY_PASSWORD || github.token }}
           ACCOUNT: ${{ vars.REGISTRY_USER || github.actor }}
-          # Both skopeo and helm read this file.
+          # skopeo writes the login to this file, and helm reads it.
           REGISTRY_AUTH_FILE: /root/.docker/config.json
+          HELM_REGISTRY_CONFIG: /root/.docker/config.json
         run: |
           printenv PASSWORD | skopeo login --username "$ACCOUNT" --password-stdin "${REGISTRY%%/*}"
           make publish
