@@ -1,4 +1,4 @@
-//! Operating system and network layer: the io_uring reactor, aligned buffers, disks and kernel
+//! Operating system and network layer: the reactor, aligned buffers, disks and kernel
 //! wrappers (`os`); their deterministic counterparts (`sim`); and the control-plane plumbing that
 //! all binaries share (`identity`, `grpc`, `http`, `observe`, `telemetry`, `input`, `terminal`).
 //!

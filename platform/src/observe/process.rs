@@ -50,6 +50,13 @@ const INVARIANT_VIOLATIONS: Metric = Metric::counter(
     "Failed internal checks; each is a bug, and failed one disk or volume session",
 );
 
+const IO_BACKEND: Metric = Metric::gauge(
+    "ashlar_io_backend_info",
+    Unit::Count,
+    &["backend", "reason"],
+    "Always 1; the labels name the I/O back end and why it runs; absent without volume I/O",
+);
+
 /// The metrics common to all daemons.
 pub const PROCESS: &[Metric] = &[
     BUILD_INFO,
@@ -58,11 +65,16 @@ pub const PROCESS: &[Metric] = &[
     CERTIFICATE_SECONDS,
     CERTIFICATE_LIFETIME,
     INVARIANT_VIOLATIONS,
+    IO_BACKEND,
 ];
 
 pub(super) fn collect(scrape: &Scrape, component: &str, version: &str) {
     scrape.set(&BUILD_INFO, &[component, version], 1_u64);
     scrape.set(&INVARIANT_VIOLATIONS, &[], crate::invariant::violations());
+    if let Some(selection) = crate::reactor::backend::in_use() {
+        let labels = [selection.backend().name(), selection.cause()];
+        scrape.set(&IO_BACKEND, &labels, 1_u64);
+    }
     if let Some(bytes) = resident_bytes() {
         scrape.set(&RESIDENT_BYTES, &[], bytes);
     }

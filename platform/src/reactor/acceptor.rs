@@ -9,9 +9,10 @@
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 
-use io_uring::{opcode, squeue, types};
 use rustix::event::epoll;
 use rustix::net::{SocketFlags, accept_with};
+
+use super::entry::Op;
 
 /// See the module.
 pub(super) struct Acceptor {
@@ -30,8 +31,8 @@ impl Acceptor {
     }
 
     /// An operation that completes when a connection waits. It names a descriptor of `self`.
-    pub fn wait_entry(&self) -> squeue::Entry {
-        opcode::PollAdd::new(types::Fd(self.epoll.as_raw_fd()), libc::POLLIN as u32).build()
+    pub fn wait_entry(&self) -> Op {
+        Op::Readable(self.epoll.as_raw_fd())
     }
 
     /// Takes a waiting connection; `WouldBlock` if there is none.

@@ -13,12 +13,10 @@
     reason = "io_uring operations, and sends from the same memory"
 )]
 
-use std::io;
 use std::os::fd::AsRawFd as _;
 
-use io_uring::{opcode, types as uring};
-
 use super::completions::is_transient;
+use super::entry::{Op, outcome_of};
 use super::output::Send;
 use super::{Kind, Reactor};
 
@@ -73,10 +71,10 @@ impl Reactor {
                 Send::Vectored(header) => libc::sendmsg(fd, header, flags),
             }
         };
-        match usize::try_from(result).map_err(|_| io::Error::last_os_error()) {
+        match outcome_of(result) {
             Err(error) if !is_transient(&error) => {
                 connection.send_error = Some(error);
-                let entry = opcode::Nop::new().build();
+                let entry = Op::Nop;
                 // SAFETY: the entry names no memory and no descriptor.
                 unsafe { self.ring.push(entry.user_data(Kind::Send.user_data(slot))) };
             }
@@ -88,11 +86,10 @@ impl Reactor {
         let Some(connection) = self.connections.at(slot) else {
             return;
         };
-        let fd = uring::Fd(connection.descriptor());
-        let flags = libc::MSG_NOSIGNAL | libc::MSG_WAITALL;
+        let fd = connection.descriptor();
         let entry = match *send {
-            Send::Plain(start, length) => opcode::Send::new(fd, start, length).flags(flags).build(),
-            Send::Vectored(header) => opcode::SendMsg::new(fd, header).flags(flags as u32).build(),
+            Send::Plain(start, length) => Op::Send(fd, start, length),
+            Send::Vectored(header) => Op::SendMessage(fd, header),
         };
         // SAFETY: the connection keeps the queue, the vectors and the socket until completion.
         unsafe {
@@ -105,9 +102,8 @@ impl Reactor {
     pub(super) fn arm(&mut self) {
         if !self.wake_in_flight {
             self.wake_in_flight = true;
-            let start = (&raw mut *self.wake_count).cast();
-            let entry = opcode::Read::new(uring::Fd(self.waker.descriptor().as_raw_fd()), start, 8)
-                .build()
+            let counter = &raw mut *self.wake_count;
+            let entry = Op::ReadCounter(self.waker.descriptor().as_raw_fd(), counter)
                 .user_data(Kind::Wake.user_data(0));
             // SAFETY: counter and descriptor live in the reactor, which waits for this in its Drop.
             unsafe { self.ring.push(entry) };
@@ -121,9 +117,9 @@ impl Reactor {
             };
             connection.dirty = false;
             if connection.wants_input() {
-                let fd = uring::Fd(connection.descriptor());
+                let fd = connection.descriptor();
                 let (start, length) = connection.input.prepare(&mut self.retired);
-                let entry = opcode::Recv::new(fd, start, length).build();
+                let entry = Op::Receive(fd, start, length);
                 // SAFETY: the connection keeps the landing part, untouched, and the socket until
                 // completion.
                 unsafe {
@@ -164,11 +160,12 @@ mod tests {
     use rustix::net::sockopt::set_socket_send_buffer_size;
 
     use super::*;
-    use crate::reactor::{Event, ReactorConfig};
+    use crate::reactor::Event;
+    use crate::reactor::tests::{also_on_epoll, reactor};
 
     #[test]
     fn a_small_answer_leaves_before_the_ring_is_entered() {
-        let mut reactor = Reactor::new(ReactorConfig::default()).unwrap();
+        let mut reactor = reactor();
         let (ours, mut theirs) = UnixStream::pair().unwrap();
         let conn = reactor.adopt(ours.into()).unwrap();
         reactor.send(conn, Bytes::from_static(b"hello"));
@@ -182,7 +179,7 @@ mod tests {
     #[test]
     fn what_the_socket_does_not_take_at_once_follows_by_the_ring() {
         const PART: usize = DIRECT_MAX / 8;
-        let mut reactor = Reactor::new(ReactorConfig::default()).unwrap();
+        let mut reactor = reactor();
         let (ours, mut theirs) = UnixStream::pair().unwrap();
         let socket = ours.try_clone().unwrap();
         let conn = reactor.adopt(ours.into()).unwrap();
@@ -206,4 +203,9 @@ mod tests {
         assert!(matches!(events[..], [Event::Sent { .. }]), "{events:?}");
         assert!(reader.join().unwrap().0 == data);
     }
+
+    also_on_epoll!(
+        a_small_answer_leaves_before_the_ring_is_entered,
+        what_the_socket_does_not_take_at_once_follows_by_the_ring,
+    );
 }

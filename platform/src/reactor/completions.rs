@@ -8,7 +8,7 @@ use std::io;
 
 use super::connection::State;
 use super::disks::Next;
-use super::ring::Completion;
+use super::entry::Completion;
 use super::{ACCEPT_PAUSE, ConnId, DiskIndex, Event, Kind, ListenerId, Reactor};
 use crate::os::clock;
 

@@ -10,9 +10,9 @@ use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
 use std::thread;
 
-use io_uring::{opcode, squeue, types};
 use rustix::event::{EventfdFlags, eventfd};
 
+use super::entry::Op;
 use crate::disk::{DiskFile, discard_blocks};
 
 /// The outcome of a discard that succeeded. Any other value is an error number.
@@ -47,9 +47,8 @@ impl DiscardIoctl {
     }
 
     /// The entry that completes with the discard. It names memory of `self`.
-    pub fn entry(&mut self) -> squeue::Entry {
-        let outcome = std::ptr::from_mut(&mut *self.outcome).cast();
-        opcode::Read::new(types::Fd(self.done.as_raw_fd()), outcome, 8).build()
+    pub fn entry(&mut self) -> Op {
+        Op::ReadCounter(self.done.as_raw_fd(), &raw mut *self.outcome)
     }
 
     /// The result, once the entry has completed.

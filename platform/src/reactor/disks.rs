@@ -19,12 +19,11 @@ use std::os::fd::{AsFd as _, AsRawFd as _, RawFd};
 use std::time::Duration;
 
 use bytes::Bytes;
-use io_uring::{opcode, squeue, types};
-use rustix::fs::FallocateFlags;
 use smallvec::SmallVec;
 
 use super::cached::CachedRanges;
 use super::discard_ioctl::DiscardIoctl;
+use super::entry::{DiskOp, Op};
 use super::offload::Rings;
 use crate::os::clock::{self, Time};
 
@@ -52,8 +51,6 @@ const WRITE_OUT_BYTES: u64 = 256 << 10;
 const COPIED_READ_MAX: usize = 64 * 1024;
 /// Continuations of one operation after interrupted or partial transfers.
 const CONTINUATIONS_MAX: u32 = 1024;
-/// `_IO(0x12, 0)` of linux/blkdev.h: discard through io_uring (Linux 6.12).
-const BLOCK_URING_CMD_DISCARD: u32 = 0x1200;
 
 /// A disk that the reactor serves.
 pub(super) struct Disk {
@@ -113,13 +110,13 @@ pub(super) enum Next {
 }
 
 /// The descriptor that holds the disk's lock, for operations that change the disk.
-fn locked(disk: &Disk) -> types::Fd {
-    types::Fd(disk.file.as_fd().as_raw_fd())
+fn locked(disk: &Disk) -> RawFd {
+    disk.file.as_fd().as_raw_fd()
 }
 
 /// The descriptor for all other operations.
-fn unlocked(disk: &Disk) -> types::Fd {
-    types::Fd(disk.file.unlocked())
+fn unlocked(disk: &Disk) -> RawFd {
+    disk.file.unlocked()
 }
 
 impl Disk {
@@ -209,15 +206,18 @@ impl Disk {
     }
 
     /// What the kernel is to begin to write out, if that is enough by now: a sync must not find much.
-    pub fn write_out(&mut self) -> Option<squeue::Entry> {
+    pub fn write_out(&mut self) -> Option<Op> {
         if self.unwritten.1 < WRITE_OUT_BYTES {
             return None;
         }
         let (range, _) = std::mem::take(&mut self.unwritten);
         // 0: to the end.
         let length = u32::try_from(range.end - range.start).unwrap_or(0);
-        let entry = opcode::SyncFileRange::new(unlocked(self), length).offset(range.start);
-        Some(entry.flags(libc::SYNC_FILE_RANGE_WRITE).build())
+        let offset = range.start;
+        Some(Op::Disk(
+            unlocked(self),
+            DiskOp::WriteOut { offset, length },
+        ))
     }
 
     #[cfg(feature = "disk-faults")]
@@ -321,51 +321,62 @@ impl Operation {
 
     /// The entry for what remains to be done. It names memory of this operation, which must live in
     /// place until the completion.
-    pub fn entry(&mut self, disk: &Disk) -> squeue::Entry {
+    #[inline(always)]
+    pub fn entry(&mut self, disk: &Disk) -> Op {
         let offset = self.offset + self.done as u64;
         match &mut self.work {
             Work::Read { buffer, cached } => {
                 let rest = &mut buffer[self.done..];
                 let length = rest.len().min(TRANSFER_MAX) as u32;
-                if let Some(file) = disk.file.cached().filter(|_| *cached) {
-                    return opcode::Read::new(types::Fd(file), rest.as_mut_ptr(), length)
-                        .offset(offset)
-                        .build()
-                        .flags(squeue::Flags::ASYNC);
-                }
-                opcode::Read::new(unlocked(disk), rest.as_mut_ptr(), length)
-                    .offset(offset)
-                    .build()
+                let cached = disk.file.cached().filter(|_| *cached);
+                let read = DiskOp::Read {
+                    start: rest.as_mut_ptr(),
+                    length,
+                    offset,
+                    buffered: cached.is_some(),
+                };
+                Op::Disk(cached.unwrap_or_else(|| unlocked(disk)), read)
             }
             Work::Write { data, durable } => {
                 let flags = if *durable { libc::RWF_DSYNC } else { 0 };
-                if let [only] = &data[..] {
+                let write = if let [only] = &data[..] {
                     let rest = &only[self.done..];
-                    let (start, length) = (rest.as_ptr(), rest.len().min(TRANSFER_MAX) as u32);
-                    return opcode::Write::new(locked(disk), start, length)
-                        .offset(offset)
-                        .rw_flags(flags)
-                        .build();
-                }
-                fill_vectors(&mut self.vectors, data, self.done);
-                let (start, count) = (self.vectors.as_ptr(), self.vectors.len() as u32);
-                opcode::Writev::new(locked(disk), start, count)
-                    .offset(offset)
-                    .rw_flags(flags)
-                    .build()
+                    DiskOp::Write {
+                        start: rest.as_ptr(),
+                        length: rest.len().min(TRANSFER_MAX) as u32,
+                        offset,
+                        flags,
+                    }
+                } else {
+                    fill_vectors(&mut self.vectors, data, self.done);
+                    DiskOp::WriteVectored {
+                        vectors: self.vectors.as_ptr(),
+                        count: self.vectors.len() as u32,
+                        offset,
+                        flags,
+                        buffered: false,
+                    }
+                };
+                Op::Disk(locked(disk), write)
             }
             Work::BufferedWrite { data, file } => {
                 fill_vectors(&mut self.vectors, data, self.done);
-                let (start, count) = (self.vectors.as_ptr(), self.vectors.len() as u32);
-                opcode::Writev::new(types::Fd(*file), start, count)
-                    .offset(offset)
-                    .build()
-                    .flags(squeue::Flags::ASYNC)
+                let write = DiskOp::WriteVectored {
+                    vectors: self.vectors.as_ptr(),
+                    count: self.vectors.len() as u32,
+                    offset,
+                    flags: 0,
+                    buffered: true,
+                };
+                Op::Disk(*file, write)
             }
-            Work::Sync => opcode::Fsync::new(unlocked(disk))
-                .flags(types::FsyncFlags::DATASYNC)
-                .build(),
-            Work::Discard { length } => discard_entry(disk, offset, *length),
+            Work::Sync => Op::Disk(unlocked(disk), DiskOp::Sync),
+            &mut Work::Discard { length } if disk.file.is_block_device() => {
+                Op::Disk(locked(disk), DiskOp::DiscardBlocks { offset, length })
+            }
+            &mut Work::Discard { length } => {
+                Op::Disk(locked(disk), DiskOp::PunchHole { offset, length })
+            }
             Work::DiscardIoctl(ioctl) => ioctl.entry(),
         }
     }
@@ -497,22 +508,6 @@ fn fill_vectors(vectors: &mut Vec<libc::iovec>, data: &[Bytes], mut skip: usize)
             iov_len: 0,
         });
     }
-}
-
-fn discard_entry(disk: &Disk, offset: u64, length: u64) -> squeue::Entry {
-    if disk.file.is_block_device() {
-        let mut command = [0; 16];
-        command[..8].copy_from_slice(&length.to_ne_bytes());
-        return opcode::UringCmd16::new(locked(disk), BLOCK_URING_CMD_DISCARD)
-            .addr(Some(offset))
-            .cmd(command)
-            .build();
-    }
-    let mode = (FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE).bits() as i32;
-    opcode::Fallocate::new(locked(disk), length)
-        .offset(offset)
-        .mode(mode)
-        .build()
 }
 
 impl Reactor {

@@ -1,7 +1,8 @@
-//! Per-thread event loop: sockets, disks, deadlines and wake-ups on one io_uring.
+//! Per-thread event loop: sockets, disks, deadlines and wake-ups on one ring, which is an
+//! io_uring or its equivalent on epoll ([`backend`]).
 //!
 //! The consumer calls `wait`, handles all events (queueing sends, disk commands and closes), and
-//! repeats. One system call per iteration submits the queue and waits; a lone small response is
+//! repeats. With io_uring, one system call per iteration submits and waits; a lone small response is
 //! sent directly before it. A thread whose waits are short spins for a few microseconds before it
 //! sleeps. Nothing else is polled. Under load, I/O threads submit in its place (`offload`).
 //!
@@ -19,25 +20,29 @@
 
 mod acceptor;
 mod arming;
+pub mod backend;
 mod cached;
 mod completions;
 mod connection;
 mod discard_ioctl;
 mod disks;
+mod entry;
+mod epoll;
 mod input;
+mod mailbox;
 mod offload;
 mod output;
 mod release;
 mod ring;
 mod secure;
 mod slab;
-mod sleep;
 mod socket;
 mod teardown;
 #[cfg(test)]
 mod tests;
 mod tls;
 mod types;
+mod uring;
 mod waker;
 mod watch;
 
@@ -50,7 +55,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use io_uring::{opcode, types as uring};
 
 use crate::buffer::BufferPool;
 use crate::os::clock::{self, Time};
@@ -62,8 +66,10 @@ pub use types::{ConnId, DiskIndex, Event, ListenerId, PeerSigns, ReactorConfig};
 pub use waker::Waker;
 
 use acceptor::Acceptor;
+use backend::Backend;
 use connection::{Connection, State};
 use disks::{Disk, Operation};
+use entry::Op;
 use input::Retired;
 use offload::Rings;
 use slab::Slab;
@@ -156,10 +162,14 @@ impl Reactor {
     /// A reactor for this thread.
     ///
     /// # Errors
-    /// If the kernel has no io_uring, forbids it, or is older than 5.11.
+    /// If a forced back end is unavailable, or the process lacks descriptors or memory.
     pub fn new(config: ReactorConfig) -> io::Result<Self> {
+        Self::on(backend::selected().usable()?, config)
+    }
+
+    fn on(backend: Backend, config: ReactorConfig) -> io::Result<Self> {
         let waker = Waker::new()?;
-        let ring = Rings::new(config.entries, sizing::io_threads(), &waker)?;
+        let ring = Rings::new(backend, config.entries, sizing::io_threads(), &waker)?;
         let config = ReactorConfig {
             receive_buffer: config.receive_buffer.max(64 * 1024),
             ..config
@@ -285,9 +295,7 @@ impl Reactor {
                 self.ready.push(Event::Connected { conn });
             }
         } else {
-            let entry = opcode::PollAdd::new(uring::Fd(descriptor), libc::POLLOUT as u32)
-                .build()
-                .user_data(Kind::Connect.user_data(conn.slot));
+            let entry = Op::Writable(descriptor).user_data(Kind::Connect.user_data(conn.slot));
             // SAFETY: the descriptor lives in the connection, which stays until `connect_in_flight` ends.
             unsafe { self.ring.push(entry) };
             if let Some(connection) = self.connections.at(conn.slot) {

@@ -66,7 +66,9 @@ impl Control {
     pub fn open() -> io::Result<Self> {
         Ok(Self {
             file: File::options().read(true).write(true).open(CONTROL_PATH)?,
-            ring: IoUring::builder().dontfork().build(1)?,
+            ring: IoUring::builder().dontfork().build(1).map_err(|error| {
+                io::Error::new(error.kind(), format!("ublk needs io_uring: {error}"))
+            })?,
         })
     }
 

@@ -8,14 +8,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::{self, JoinHandle};
 
-use io_uring::{opcode, squeue, types};
-
-use super::mailbox::Mailbox;
-use crate::reactor::ring::{Completion, Ring};
+use crate::reactor::backend::Backend;
+use crate::reactor::entry::{Completion, Entry, Op};
+use crate::reactor::mailbox::Mailbox;
+use crate::reactor::ring::Ring;
 use crate::reactor::{Kind, Waker};
 
 enum Message {
-    Submit(squeue::Entry),
+    Submit(Entry),
     /// Dropped once the thread has entered its ring and posted the completions.
     Ping(mpsc::Sender<()>),
     Stop,
@@ -32,6 +32,7 @@ pub(super) struct IoThread {
 impl IoThread {
     pub fn start(
         number: usize,
+        backend: Backend,
         entries: u32,
         completions: Arc<Mailbox<Completion>>,
     ) -> io::Result<Self> {
@@ -45,13 +46,13 @@ impl IoThread {
         );
         let thread = thread::Builder::new().name(name).spawn(move || {
             // A ring belongs to the thread that creates it.
-            let ring = match Ring::new(entries, inbox.receiver()) {
+            let ring = match Ring::new(backend, entries, inbox.receiver()) {
                 Ok(ring) => ring,
                 Err(error) => return drop(started.send(error)),
             };
             drop(started);
             if let Err(error) = serve(ring, &inbox, &completions) {
-                tracing::error!(%error, "the io_uring of an I/O thread failed");
+                tracing::error!(%error, "the ring of an I/O thread failed");
                 failure.store(true, Ordering::Release);
                 completions.receiver().interrupt();
             }
@@ -71,7 +72,7 @@ impl IoThread {
     ///
     /// # Safety
     /// As for [`Ring::push`], until the completion is posted.
-    pub unsafe fn push(&mut self, entry: squeue::Entry) {
+    pub unsafe fn push(&mut self, entry: Entry) {
         self.queued.push_back(Message::Submit(entry));
     }
 
@@ -124,9 +125,9 @@ fn serve(
         }
         if !std::mem::replace(&mut is_armed, true) {
             // Unlike a read, a poll may still be in flight when the thread exits.
-            let poll = opcode::PollAdd::new(types::Fd(eventfd.as_raw_fd()), libc::POLLIN as u32);
+            let poll = Op::Readable(eventfd.as_raw_fd());
             // SAFETY: the entry names no memory, and the mailbox outlives the ring.
-            unsafe { ring.push(poll.build().user_data(wake)) };
+            unsafe { ring.push(poll.user_data(wake)) };
         }
         ring.enter(pings.is_empty() && inbox.may_sleep(), None)?;
         while let Some(completion) = ring.next() {

@@ -1,4 +1,4 @@
-//! Spreads a reactor's operations over *I/O threads*, each with its own io_uring.
+//! Spreads a reactor's operations over *I/O threads*, each with its own ring.
 //!
 //! Most of the data path's CPU time is spent in the kernel, on the thread that submits. Under load
 //! the reactor therefore hands its socket and disk operations to I/O threads, and keeps the engine.
@@ -15,7 +15,6 @@
 #![expect(unsafe_code, reason = "io_uring submission")]
 
 mod io_thread;
-mod mailbox;
 mod policy;
 
 use std::collections::VecDeque;
@@ -23,13 +22,13 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use io_uring::{opcode, squeue};
-
 use self::io_thread::IoThread;
-use self::mailbox::Mailbox;
 use self::policy::Policy;
 use super::Kind;
-use super::ring::{Completion, Ring};
+use super::backend::Backend;
+use super::entry::{Completion, Entry, Op};
+use super::mailbox::Mailbox;
+use super::ring::Ring;
 use super::waker::Waker;
 use crate::os::clock::{self, Time};
 
@@ -55,9 +54,14 @@ pub(super) struct Rings {
 }
 
 impl Rings {
-    pub fn new(entries: u32, threads_max: usize, waker: &Waker) -> io::Result<Self> {
+    pub fn new(
+        backend: Backend,
+        entries: u32,
+        threads_max: usize,
+        waker: &Waker,
+    ) -> io::Result<Self> {
         Ok(Self {
-            own: Ring::new(entries, waker)?,
+            own: Ring::new(backend, entries, waker)?,
             entries,
             threads: Vec::new(),
             threads_max,
@@ -101,7 +105,8 @@ impl Rings {
     ///
     /// # Safety
     /// As for [`Ring::push`].
-    pub unsafe fn push(&mut self, entry: squeue::Entry) {
+    #[inline(always)]
+    pub unsafe fn push(&mut self, entry: Entry) {
         // SAFETY: the caller's promise.
         unsafe { self.own.push(entry) }
     }
@@ -110,7 +115,8 @@ impl Rings {
     ///
     /// # Safety
     /// As for [`Ring::push`].
-    pub unsafe fn push_socket(&mut self, entry: squeue::Entry) {
+    #[inline(always)]
+    pub unsafe fn push_socket(&mut self, entry: Entry) {
         self.socket_thread = self.socket_thread.wrapping_add(1);
         // SAFETY: the caller's promise.
         unsafe { self.push_to(self.socket_thread, entry) }
@@ -120,12 +126,14 @@ impl Rings {
     ///
     /// # Safety
     /// As for [`Ring::push`].
-    pub unsafe fn push_disk(&mut self, entry: squeue::Entry) {
+    #[inline(always)]
+    pub unsafe fn push_disk(&mut self, entry: Entry) {
         // SAFETY: the caller's promise.
         unsafe { self.push_to(self.disk_thread, entry) }
     }
 
-    unsafe fn push_to(&mut self, turn: usize, entry: squeue::Entry) {
+    #[inline(always)]
+    unsafe fn push_to(&mut self, turn: usize, entry: Entry) {
         if !self.is_offloading() {
             // SAFETY: the caller's promise.
             return unsafe { self.own.push(entry) };
@@ -138,14 +146,12 @@ impl Rings {
 
     /// Cancels an operation on whichever ring has it.
     pub fn cancel(&mut self, user_data: u64) {
-        let entry = opcode::AsyncCancel::new(user_data)
-            .build()
-            .user_data(Kind::Unattended.user_data(0));
+        let entry = Op::Cancel(user_data).user_data(Kind::Unattended.user_data(0));
         if self.delegated > 0 {
             self.delegated += self.threads.len();
             for thread in &mut self.threads {
                 // SAFETY: the entry names no memory and no descriptor.
-                unsafe { thread.push(entry.clone()) };
+                unsafe { thread.push(entry) };
             }
         }
         // SAFETY: as above.
@@ -194,7 +200,12 @@ impl Rings {
 
     fn start_threads(&mut self) {
         for number in self.threads.len()..self.threads_max {
-            match IoThread::start(number, self.entries, Arc::clone(&self.inbox)) {
+            match IoThread::start(
+                number,
+                self.own.backend(),
+                self.entries,
+                Arc::clone(&self.inbox),
+            ) {
                 Ok(thread) => self.threads.push(thread),
                 Err(error) => {
                     tracing::warn!(%error, "cannot start an I/O thread; continuing with fewer");

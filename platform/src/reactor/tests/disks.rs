@@ -278,7 +278,57 @@ fn what_was_written_directly_is_not_read_from_the_page_cache() {
     }
 }
 
+#[test]
+fn a_deep_queue_completes_and_the_lock_ends_with_the_reactor() {
+    const BLOCKS: u64 = 1500;
+    let directory = tempfile::tempdir().unwrap();
+    let mut reactor = reactor();
+    let Some(disk) = disk(&mut reactor, &directory, BLOCKS * 4096) else {
+        return;
+    };
+    let write_all = |reactor: &mut Reactor, seed: u64| {
+        for block in 0..BLOCKS {
+            let write = DiskCommand::Write {
+                until: Persistence::Device,
+                token: IoToken(block),
+                offset: block * 4096,
+                data: smallvec![stream(seed + block, 4096)],
+            };
+            reactor.disk(disk, write);
+        }
+    };
+    write_all(&mut reactor, 0);
+    assert!(
+        completions(&mut reactor, BLOCKS as usize)
+            .values()
+            .all(Result::is_ok)
+    );
+    for block in 0..BLOCKS {
+        let (token, offset, length) = (IoToken(block), block * 4096, 4096);
+        reactor.disk(
+            disk,
+            DiskCommand::Read {
+                token,
+                offset,
+                length,
+            },
+        );
+    }
+    for (block, data) in completions(&mut reactor, BLOCKS as usize) {
+        assert!(data.unwrap() == stream(block, 4096), "block {block}");
+    }
+    let open = || DiskFile::open(&directory.path().join("disk"), OpenOptions::default());
+    write_all(&mut reactor, 7);
+    assert!(matches!(open(), Err(DiskOpenError::InUse { .. })));
+    drop(reactor);
+    let successor = open().unwrap();
+    for block in 0..BLOCKS {
+        assert!(successor.read_at(block * 4096, 4096).unwrap() == stream(7 + block, 4096));
+    }
+}
+
 also_offloaded!(
+    a_deep_queue_completes_and_the_lock_ends_with_the_reactor,
     disks_read_what_was_written_whatever_the_alignment,
     disks_discard_and_refuse_to_read_beyond_their_end,
     empty_disk_commands_succeed_and_misplaced_ones_fail,

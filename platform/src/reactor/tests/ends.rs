@@ -33,7 +33,7 @@ fn a_peer_that_leaves_while_its_socket_is_being_released_is_reported_too() {
         entries: 1,
         ..ReactorConfig::default()
     };
-    let mut reactor = Reactor::new(config).unwrap();
+    let mut reactor = reactor_with(config);
     let (ours, theirs) = UnixStream::pair().unwrap();
     let (other, _peer) = UnixStream::pair().unwrap();
     let conn = reactor.adopt(OwnedFd::from(ours)).unwrap();
@@ -54,7 +54,7 @@ fn attempts_that_failed_and_were_closed_at_once_take_no_place() {
         connections_max: 2,
         ..ReactorConfig::default()
     };
-    let mut reactor = Reactor::new(config).unwrap();
+    let mut reactor = reactor_with(config);
     let mut events = Vec::new();
     for _ in 0..3 {
         let conn = reactor.connect_unix(std::path::Path::new("/nonexistent/socket"));
@@ -85,7 +85,7 @@ fn a_peer_that_does_not_read_is_given_up() {
         send_queue_max: 1_000_000,
         ..ReactorConfig::default()
     };
-    let mut reactor = Reactor::new(config).unwrap();
+    let mut reactor = reactor_with(config);
     let (ours, _theirs) = UnixStream::pair().unwrap();
     let conn = reactor.adopt(OwnedFd::from(ours)).unwrap();
     for _ in 0..3 {
@@ -311,4 +311,11 @@ also_offloaded!(
     close_after_send_delivers_everything_to_a_peer_that_only_listens,
     over_tcp_the_end_of_the_stream_is_all_that_shows_of_a_peer_that_is_gone,
     a_paused_connection_holds_back_its_data_and_its_end,
+);
+
+also_on_epoll!(
+    a_peer_that_leaves_while_its_socket_is_being_released_is_reported_too,
+    attempts_that_failed_and_were_closed_at_once_take_no_place,
+    a_peer_that_does_not_read_is_given_up,
+    the_last_bytes_can_be_read_also_when_an_answer_comes_too_late,
 );

@@ -21,18 +21,37 @@ const LOCAL: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHO
 /// Only ends a test that hangs.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Runs the named tests a second time, on I/O threads.
-macro_rules! also_offloaded {
-    ($($test:ident),* $(,)?) => {
-        mod offloaded {
+/// Repeats the named tests in a module, with a back end and a number of I/O threads.
+macro_rules! repeat {
+    ($module:ident, $epoll:expr, $threads:expr, $($test:ident),*) => {
+        mod $module {
             $(#[test]
             fn $test() {
-                crate::reactor::tests::IO_THREADS.set(3);
+                crate::reactor::tests::ON_EPOLL.set($epoll);
+                crate::reactor::tests::IO_THREADS.set($threads);
                 super::$test();
             })*
         }
     };
 }
+
+/// Runs the named tests on epoll too.
+macro_rules! also_on_epoll {
+    ($($test:ident),* $(,)?) => {
+        crate::reactor::tests::repeat!(on_epoll, true, 0, $($test),*);
+    };
+}
+
+/// Runs the named tests on both back ends, with and without I/O threads.
+macro_rules! also_offloaded {
+    ($($test:ident),* $(,)?) => {
+        repeat!(offloaded, false, 3, $($test),*);
+        repeat!(on_epoll_inline, true, 0, $($test),*);
+        repeat!(on_epoll_offloaded, true, 3, $($test),*);
+    };
+}
+
+pub(super) use {also_on_epoll, repeat};
 
 mod disks;
 mod ends;
@@ -41,16 +60,25 @@ pub(super) mod tls_configs;
 
 thread_local! {
 /// The I/O threads that this test's reactors use for every operation.
-static IO_THREADS: Cell<usize> = const { Cell::new(0) };
+pub(super) static IO_THREADS: Cell<usize> = const { Cell::new(0) };
+/// Whether this test's reactors use epoll instead of the process's back end.
+pub(super) static ON_EPOLL: Cell<bool> = const { Cell::new(false) };
 }
 
-fn reactor() -> Reactor {
+fn reactor_with(config: ReactorConfig) -> Reactor {
+    if ON_EPOLL.get() {
+        return Reactor::on(super::Backend::Epoll, config).unwrap();
+    }
+    Reactor::new(config).unwrap()
+}
+
+pub(super) fn reactor() -> Reactor {
     let config = ReactorConfig {
         // This timeout also ends a connection whose peer stalls with a full receive buffer.
         tcp_user_timeout: PATIENCE,
         ..ReactorConfig::default()
     };
-    let mut reactor = Reactor::new(config).unwrap();
+    let mut reactor = reactor_with(config);
     reactor.ring.force_offload(IO_THREADS.get());
     reactor
 }
@@ -520,7 +548,7 @@ fn connections_beyond_the_limit_wait_to_be_accepted() {
         connections_max: 2,
         ..ReactorConfig::default()
     };
-    let mut reactor = Reactor::new(config).unwrap();
+    let mut reactor = reactor_with(config);
     let (_, address) = reactor.listen_tcp(LOCAL).unwrap();
     let clients: Vec<_> = (0..3)
         .map(|_| TcpStream::connect(address).unwrap())
@@ -573,4 +601,12 @@ also_offloaded!(
     a_released_socket_carries_on_elsewhere_without_a_byte_lost,
     wakes_from_other_threads_are_never_lost,
     a_reactor_can_be_dropped_with_everything_in_flight,
+);
+
+also_on_epoll!(
+    a_send_ends_no_wait_but_that_of_who_asked,
+    a_connection_is_reported_before_what_was_sent_on_it,
+    wait_ends_at_its_deadline_and_not_before,
+    connections_beyond_the_limit_wait_to_be_accepted,
+    a_closed_listener_accepts_nothing,
 );

@@ -213,3 +213,5 @@ also_offloaded!(
     a_peer_without_tls_gets_an_alert_and_the_server_knows_why,
     bytes_from_before_tls_are_never_taken_for_bytes_within,
 );
+
+also_on_epoll!(a_handshake_that_never_ends_is_ended,);

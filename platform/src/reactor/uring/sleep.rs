@@ -17,7 +17,7 @@ use io_uring::types::{Fd, SubmitArgs, Timespec};
 use io_uring::{EnterFlags, IoUring, opcode};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, epoll, eventfd, poll};
 
-use super::waker::Waker;
+use crate::reactor::Waker;
 
 /// The longest sleep of a busy reactor. It is at least a scheduler tick, so that arming the timeout
 /// rarely reprograms the hardware timer.
