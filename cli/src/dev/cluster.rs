@@ -14,6 +14,7 @@ use rustix::process::Signal;
 
 use crate::certs::Authority;
 use crate::client::Metadata;
+use crate::dev::problems::last_problem;
 use crate::dev::process::{self, Condition, ProcessRecord};
 use crate::dev::state::{Name, Spec, State, admin_tls, check_free, tls_directory};
 use crate::error::{CliError, Context as _, Result};
@@ -34,6 +35,8 @@ const READY_POLL: Duration = Duration::from_millis(50);
 const CERTIFICATE_DAYS: u32 = 3650;
 /// Lines of a log that an error shows.
 const LOG_LINES: usize = 8;
+/// Lines of a log that are searched for a cause.
+const SEARCHED_LINES: usize = 200;
 
 /// A development cluster and where it lives. Whoever has one holds the directory's lock.
 #[derive(Debug)]
@@ -443,12 +446,27 @@ impl DevCluster {
             tokio::time::sleep(READY_POLL).await;
         }
         Err(CliError::unavailable(format!(
-            "after {timeout:?} the cluster is not ready: {missing}"
+            "after {timeout:?} the cluster is not ready: {missing}{}",
+            self.logged_problems()
         ))
         .hint(format!(
             "the logs are in {}",
             self.directory.join("logs").display()
         )))
+    }
+
+    /// A line for each process that has logged a problem.
+    fn logged_problems(&self) -> String {
+        let problem = |name| {
+            let log = process::log_tail(&self.log(name), SEARCHED_LINES);
+            last_problem(&log).map(|line| format!("\n{name}: {line}"))
+        };
+        self.state
+            .spec
+            .names()
+            .into_iter()
+            .filter_map(problem)
+            .collect()
     }
 
     fn ended_early(&self, name: Name) -> CliError {

@@ -18,5 +18,6 @@
 //! - `--purge` deletes only what this module made.
 
 pub mod cluster;
+mod problems;
 pub mod process;
 pub mod state;
