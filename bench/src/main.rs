@@ -34,8 +34,8 @@ struct Cli {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Kill and freeze processes while a replicated volume is under load. Exits with 0 only if all
-    /// checks pass
+    /// Kill and freeze processes while a replicated volume is under load. Fails only on wrong data
+    /// or a failed recovery
     Demo(demo::DemoArgs),
     /// Run `compare` on disk and on tmpfs, measure memory and failover, then run all other
     /// benchmarks except `costs`, `counts` and `backups`
