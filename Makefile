@@ -5,15 +5,15 @@ BIN := $(TARGET)/release
 CHAOS ?= --seconds 3600
 ARCHITECTURES ?= amd64 arm64
 SHIPPED := -p metadata-raft -p storage-daemon -p nbd-client -p ashlar-cli -p csi-driver -p ashlar-operator
-# The selected packages decide the features of all dependencies. Build, demo and release select the same
-# ones, so that none compiles again what another has.
+# The selected packages decide the features of all dependencies. Build and release select the same
+# ones, so that neither compiles again what the other has.
 BUILD = $(CARGO) build --release --locked $(SHIPPED) -p ashlar-bench
 CLUSTER = $(TARGET)/debug/ashlar-kubernetes --tools "$$(.ci/install-go-tools.sh --directory)" --programs $(BIN) --directory $(TARGET)/kubernetes
 # Ceph is absent on a machine without apt.
 CONTENDERS = --baseline $(TARGET)/baseline $$([ ! -d $(TARGET)/ceph ] || echo --ceph $(TARGET)/ceph)
 
 .DEFAULT_GOAL := help
-.PHONY: help build install uninstall deb release publish test-arm64 demo check check-api audit test test-long docs sim fuzz chaos kubernetes conformance kubernetes-setup bench bench-quick bench-setup bench-counts bench-csi bench-backups images fmt clean-dev
+.PHONY: help build install uninstall deb release publish test-arm64 demo check check-api audit test test-system test-long docs sim fuzz chaos kubernetes conformance kubernetes-setup bench bench-quick bench-setup bench-counts bench-csi bench-backups images fmt clean-dev
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 15
@@ -47,9 +47,7 @@ test-arm64: ## Run the arm64 files of `make release` under QEMU, on disks that a
 	@.ci/arm64.sh $(TARGET)/dist
 
 demo: ## Run fio on a replicated volume while killing a daemon and the metadata leader
-	$(BUILD) $(addprefix --bin ,metadata-raft storage-daemon nbd-client ashlar ashlar-bench)
-	@.ci/install-tools.sh demo
-	@$(BIN)/ashlar-bench demo --directory $(TARGET)/ashlar-demo
+	@.ci/demo.sh
 
 check: ## Check formatting, lints, types, workflows and the licences of dependencies
 	@.ci/lint.sh
@@ -61,8 +59,11 @@ audit: ## Check the dependencies against the RustSec database; needs the interne
 	@.ci/install-dev-tools.sh
 	@$(TARGET)/dev-tools/bin/cargo-deny --locked check advisories
 
-test: ## Run lints, unit tests, fixed simulator seeds and end-to-end tests; FILTER=text selects tests
+test: ## Run unit tests, simulator seeds and each feature's main path; FILTER=text selects tests
 	@.ci/test.sh $(FILTER)
+
+test-system: ## Run the other tests of CI: faults, kernels, Kubernetes APIs and packaging; needs root
+	@.ci/test.sh --system $(FILTER)
 
 test-long: ## Run every test at full length, with chaos, fuzzing, an upgrade and Kubernetes; needs root
 	@.ci/test.sh --long $(FILTER)

@@ -2,8 +2,8 @@
 # shellcheck disable=SC2086 # lists of package names are split on purpose
 # Installs the Debian packages that the tests and the demonstration use. Quick when they are present.
 # Without arguments it also fetches Linux 6.12 for the node tests (install-kernel.sh).
-# Usage: .ci/install-tools.sh [demo|images|kubernetes|lint]
-#   demo: only what `make demo` and `make bench` need; images: only what `.ci/images.sh` needs
+# Usage: .ci/install-tools.sh [demo|test|images|kubernetes|lint]
+#   demo: only what `make bench` needs; test: what `make test` needs; images: only what `.ci/images.sh` needs
 #   kubernetes: what `make kubernetes` and `make conformance` need; lint: what `make check` needs
 #        .ci/install-tools.sh extract DIRECTORY PACKAGE...
 #   extract: puts the files of packages into the directory, for their programs: nothing is installed, and no service started
@@ -11,11 +11,12 @@
 set -eu
 
 demo="fio libnbd-bin qemu-utils"
+test="$demo python3-libnbd e2fsprogs cryptsetup-bin openssl ca-certificates curl unzip zstd"
 lint="shellcheck python3-venv"
 images="buildah debootstrap binutils"
 kubernetes="$images user-mode-linux busybox kmod iproute2 iptables nftables e2fsprogs openssl procps python3-yaml"
 kubernetes="$kubernetes crun containernetworking-plugins dropbear-bin openssh-client systemd dbus postgresql-15"
-all="$demo $images $lint dpkg-dev g++ tini strace openssl python3-libnbd nbd-client e2fsprogs xfsprogs cryptsetup-bin user-mode-linux qemu-system-x86 busybox kmod iproute2 iptables nftables util-linux nfs-common nfs-kernel-server nfs-ganesha nfs-ganesha-vfs postgresql postgresql-contrib python3-yaml chromium zstd bzip2"
+all="$test $images $lint dpkg-dev g++ tini strace nbd-client xfsprogs user-mode-linux qemu-system-x86 busybox kmod iproute2 iptables nftables util-linux nfs-common nfs-kernel-server nfs-ganesha nfs-ganesha-vfs postgresql postgresql-contrib python3-yaml chromium bzip2"
 
 skipped() {
     echo "SKIPPED $1" >&2
@@ -26,6 +27,7 @@ skipped() {
 extracted=
 case "${1:-all}" in
 demo) packages=$demo ;;
+test) packages=$test ;;
 images) packages=$images ;;
 kubernetes) packages=$kubernetes ;;
 lint) packages=$lint ;;
@@ -39,7 +41,7 @@ extract)
     shift 2
     packages=$*
     ;;
-*) echo "usage: $0 [demo|images|kubernetes|lint|install PACKAGE...|extract DIRECTORY PACKAGE...]" >&2; exit 2 ;;
+*) echo "usage: $0 [demo|test|images|kubernetes|lint|install PACKAGE...|extract DIRECTORY PACKAGE...]" >&2; exit 2 ;;
 esac
 
 is_present() {
@@ -81,7 +83,7 @@ if [ -n "$extracted" ]; then
     exit
 fi
 
-$root true 2>/dev/null || skipped "installing$missing: not root (run: sudo $0)"
+$root true 2>/dev/null || skipped "installing$missing: not root (run: sudo $0 install$missing)"
 echo "installing$missing"
 # One by one if they do not come together: one package that a release lacks must not cost the others.
 $root apt-get update -qq || true

@@ -2,6 +2,7 @@
 # `make check`: formatting, lints and type checks of the Rust, shell and Python code, the workflows and the dependencies.
 set -eu
 cd "$(dirname "$0")/.."
+[ "${CI:-}" != true ] || export CARGO_INCREMENTAL=0
 target=${CARGO_TARGET_DIR:-target}
 .ci/install-dev-tools.sh
 PATH=$(realpath "$target/dev-tools/bin"):$PATH

@@ -1,5 +1,5 @@
 #!/bin/bash
-# The rustc wrapper of .ci/test.sh. Cargo sets one optimization level per package, but only the
+# The rustc wrapper of the demo and the tests. Cargo sets one optimization level per package, but only the
 # libraries and the tests that compute gain from it: the rest would spend longer in the optimizer
 # than running. It needs bash, since dash drops variables such as CARGO_BIN_EXE_csi-driver.
 [ -n "${CARGO_PRIMARY_PACKAGE:-}" ] || exec "$@"

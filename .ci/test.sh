@@ -1,27 +1,31 @@
 #!/bin/bash
-# `make test` and `make test-long`: set-up, lints, build, then cargo-nextest.
-# Usage: .ci/test.sh [--long] [FILTER...]    with a filter, only the matching tests run, and no lints
+# `make test`, `make test-system` and `make test-long`: set-up, build, then cargo-nextest.
+# Usage: .ci/test.sh [--system | --long] [FILTER...]    a filter selects among the tests of all suites
 # Under CI=true, a test that is skipped for a missing tool is a failure.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-profile=default
-if [ "${1:-}" = --long ] || [ "${ASHLAR_LONG:-}" = true ]; then
-    [ "${1:-}" != --long ] || shift
-    profile=long
+. .ci/build-env.sh
+
+suite=quick profile=default
+case ${1:-} in --system | --long) suite=${1#--} && shift ;; esac
+if [ "$suite" = long ] || [ "${ASHLAR_LONG:-}" = true ]; then
+    suite=long profile=long
     export ASHLAR_LONG=true
 fi
+# /tmp is often a small tmpfs.
+TMPDIR=${TMPDIR:-/var/tmp}
+if [ "$suite" = quick ]; then disk_gib=5; else disk_gib=14; fi
+.ci/check-machine.sh 5 "$TMPDIR" $disk_gib
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
-mkdir -p "$target"
-PATH=$target/dev-tools/bin:$PATH
+PATH=$target/dev-tools/bin:$PATH:/usr/sbin:/sbin
 export ASHLAR_SKIPPED_LOG=$target/skipped-tests
 : >"$ASHLAR_SKIPPED_LOG"
-if [ "${CI:-}" = true ]; then export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=0; fi
 summary=
 failed=0
 
 # The name is short because unix sockets are created below it. PostgreSQL uses it as another user.
-TMPDIR=$(mktemp -d -t ash.XXX)
+TMPDIR=$(mktemp -d -p "$TMPDIR" ash.XXX)
 export TMPDIR
 chmod 1777 "$TMPDIR"
 
@@ -43,6 +47,13 @@ finish() {
         echo "NOT EVERYTHING WAS TESTED:"
         sort -u "$ASHLAR_SKIPPED_LOG"
     fi
+    [ "$suite" != quick ] || cat <<END
+
+This leaves out:
+  make check        formatting, lints and types
+  make test-system  fault scenarios, mutants, the model, kernel devices, RWX, encryption, S3, the chart and packages
+  make test-long    full-length runs, chaos, fuzzing, upgrades from old releases and Kubernetes
+END
     exit $((status || failed))
 }
 trap finish EXIT
@@ -57,11 +68,14 @@ step() {
 }
 
 set_up() {
-    .ci/install-tools.sh && .ci/install-dev-tools.sh && .ci/install-go-tools.sh &&
+    if [ "$suite" = quick ]; then
+        .ci/install-tools.sh test && .ci/install-nextest.sh
+        return
+    fi
+    .ci/install-tools.sh && .ci/install-nextest.sh && .ci/install-go-tools.sh &&
         .ci/kubernetes-schemas.sh "$target/chart/schemas"
 }
 
-test_cargo() { RUSTC_WRAPPER=$PWD/.ci/test-rustc.sh cargo "$@"; }
 nextest() { test_cargo nextest run --workspace --locked --config-file "$target/nextest.toml" "$@"; }
 build() { test_cargo build --workspace --locked --bins --tests; }
 
@@ -99,15 +113,6 @@ print_timings() {
 
 free_gib() { echo $(($(df --output=avail --block-size=1G "$TMPDIR" | tail -n 1))); }
 
-check_free_space() {
-    local needed=14 free
-    free=$(free_gib)
-    if [ "$free" -lt $needed ]; then
-        echo "the test disks need $needed GiB in ${TMPDIR%/*}, but $free GiB are free; set TMPDIR" >&2
-        exit 1
-    fi
-}
-
 step set-up set_up
 if [ $profile = long ]; then
     export ASHLAR_OLD_PROGRAMS=${ASHLAR_OLD_PROGRAMS:-$target/old-release}
@@ -115,13 +120,12 @@ if [ $profile = long ]; then
         step old-release .ci/build-old-release.sh "$ASHLAR_OLD_PROGRAMS"
     [ $# -gt 0 ] || step vault .ci/install-go-tools.sh vault
 fi
-if [ $# -eq 0 ]; then
-    step lint .ci/lint.sh
+if [ $# -eq 0 ] && [ "$suite" != quick ]; then
+    [ "$suite" != long ] || step lint .ci/lint.sh
     step build-smoke build_without_test_features
 fi
 step build build
 [ $failed = 0 ] || exit
-check_free_space
 scale_test_groups
 set_group_nice $((group_nice - 7))
 
@@ -129,13 +133,24 @@ if [ $# -gt 0 ]; then
     step tests nextest --profile $profile --ignore-default-filter "$@"
     exit
 fi
+quick=$(grep -v '^#' .config/quick-tests.filterset)
+case $suite in
+quick)
+    step tests nextest --filterset "$quick"
+    exit
+    ;;
+system) selected="not ($quick)" ;;
+long) selected="all()" ;;
+esac
 step doc-tests test_cargo test --workspace --locked --doc --no-fail-fast --quiet
 step smoke smoke "$target/smoke"
-step tests nextest --profile $profile
+step tests nextest --profile $profile --filterset "$selected"
 print_timings || true
 [ $profile = long ] || exit 0
 
 ASHLAR_NODE_KERNEL=6.12 step linux-6.12 nextest --profile long --test-threads 1 kernel::devices::
+ASHLAR_IO_BACKEND=epoll step epoll nextest --profile long data::chaos:: data::crashes:: kernel::devices:: \
+    kernel::discards:: a_hung_disk
 AT_ONCE=$(nproc) step fuzz .ci/fuzz.sh run
 step api .ci/check-api.sh
 step kubernetes make kubernetes

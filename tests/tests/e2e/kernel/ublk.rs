@@ -156,7 +156,7 @@ fn grows_online(node: &mut AttachNode) -> bool {
     node.run("(echo 6.16; uname -r) | sort -CV").0 == 0
 }
 
-/// The only ublk test of `make test`, so it stays short.
+/// The only ublk test of `make test-system`, so it stays short.
 #[test]
 fn a_crash_during_a_detach_loses_no_cached_write() {
     if !ready() {
