@@ -101,11 +101,7 @@ impl Cluster {
         };
         BlockHost::start(config).map_err(|error| match &error {
             HostError::Address(_) => Failure::new(Kind::Usage, error.to_string()),
-            HostError::Reactor(cause) => Failure::new(Kind::Other, format!("{error}: {cause}"))
-                .hint(
-                    "this needs io_uring, which container runtimes block by default: set the \
-                 chart's backups.enabled and run the command in the backup pod",
-                ),
+            HostError::Reactor(cause) => Failure::new(Kind::Other, format!("{error}: {cause}")),
         })
     }
 

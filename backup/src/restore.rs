@@ -129,7 +129,7 @@ pub(crate) async fn fill(
     cancel: impl Future<Output = ()>,
 ) -> Result<pb::Volume> {
     let client = ClientId::generate();
-    // First, so that a machine without io_uring leaves no volume behind.
+    // First, so that a client that cannot start leaves no volume behind.
     let host = cluster.block_host(client)?;
     let volume = create.await?;
     match write_volume(host, &volume, write, cancel).await {

@@ -38,7 +38,7 @@ pub async fn restore_in_place(
     check_fits(contents.manifest, volume)?;
     contents.check().await?;
     let client = ClientId::generate();
-    // First, so that a machine without io_uring changes nothing.
+    // First, so that a client that cannot start changes nothing.
     let host = cluster.block_host(client)?;
     let request = pb::BeginRevertRequest {
         request_id: request_id(),

@@ -33,7 +33,7 @@ impl BlockHost {
     /// Starts the thread. Must be called on a tokio runtime.
     ///
     /// # Errors
-    /// If an address is malformed, or io_uring is unavailable.
+    /// If an address is malformed, or no reactor can start.
     pub fn start(config: HostConfig) -> Result<Self, HostError> {
         let close_timeout = config.close_timeout;
         let (host, threads) = Host::start(config)?;

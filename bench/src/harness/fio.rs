@@ -6,6 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
+use ashlar_platform::reactor::backend::{self, Backend};
 use serde::Deserialize;
 
 use crate::harness::ceph;
@@ -20,7 +21,7 @@ const POLL: Duration = Duration::from_millis(10);
 /// What fio does its I/O on.
 #[derive(Clone, Debug)]
 pub enum Target {
-    /// A file, O_DIRECT, by io_uring.
+    /// A file, with O_DIRECT.
     File(PathBuf),
     /// The same with three files at once, in the directory where fio runs: what a disk has to do for three replicas, whoever asks it to.
     Thrice,
@@ -35,17 +36,25 @@ pub enum Target {
     },
 }
 
+/// The engine that matches the back end of the daemons.
+fn file_engine() -> &'static str {
+    match backend::selected().backend() {
+        Backend::IoUring => "--ioengine=io_uring",
+        _ => "--ioengine=libaio",
+    }
+}
+
 impl Target {
     /// The options that name it.
     pub fn options(&self) -> Vec<String> {
         match self {
             Self::File(path) => vec![
-                "--ioengine=io_uring".into(),
+                file_engine().into(),
                 "--direct=1".into(),
                 format!("--filename={}", path.display()),
             ],
             Self::Thrice => vec![
-                "--ioengine=io_uring".into(),
+                file_engine().into(),
                 "--direct=1".into(),
                 format!("--numjobs={COPIES}"),
                 "--group_reporting".into(),

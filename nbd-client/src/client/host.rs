@@ -59,7 +59,7 @@ pub enum HostError {
     /// A metadata address is malformed.
     #[error(transparent)]
     Address(#[from] BadAddress),
-    /// No thread or no io_uring.
+    /// No thread or no reactor.
     #[error("cannot start a reactor thread")]
     Reactor(#[source] std::io::Error),
 }
@@ -84,7 +84,7 @@ impl Host {
     /// Starts the threads. Must be called on a tokio runtime.
     ///
     /// # Errors
-    /// If an address is malformed, or there is no thread or io_uring to be had.
+    /// If an address is malformed, or there is no thread or reactor to be had.
     pub fn start(config: HostConfig) -> Result<(Self, HostThreads), HostError> {
         let members = Members::new(&config.metadata, config.tls.clone())?;
         let (control, inbox) = mpsc::channel(CONTROL_MAX);

@@ -60,7 +60,7 @@ impl DiskHandle {
     /// Opens the disk's file and starts its thread; `Serving` or `Failed` follows in `state`.
     ///
     /// # Errors
-    /// If the file cannot be opened, or there is no io_uring.
+    /// If the file cannot be opened, or no reactor can start.
     pub fn start(config: DiskThreadConfig) -> Result<Self, DiskError> {
         let (path, failure_note) = (config.path.clone(), config.failure_note.clone());
         let failed = |message: String| DiskError::Thread {

@@ -318,6 +318,11 @@ impl Node {
         self.commands += 1;
         let n = self.commands;
         let temporary = self.share.join(format!("{n}.tmp"));
+        let variable = ashlar_platform::reactor::backend::VARIABLE;
+        let script = match std::env::var(variable) {
+            Ok(backend) => format!("export {variable}={backend}\n{script}"),
+            Err(_) => script.to_owned(),
+        };
         std::fs::write(&temporary, script).expect("share");
         std::fs::rename(temporary, self.share.join(format!("{n}.cmd"))).expect("share");
         n

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use ashlar_platform::reactor::backend::{self, Backend};
 use ashlar_platform::reactor::{Reactor, ReactorConfig};
 use procfs::KernelVersion;
 
@@ -21,10 +22,9 @@ const MODULES: [(&str, &str); 6] = [
 pub(super) fn checks() -> Vec<Check> {
     let uname = rustix::system::uname();
     let release = uname.release().to_string_lossy();
-    let ring = Reactor::new(ReactorConfig::default()).map(|_| "available".to_owned());
     let mut checks = vec![
-        Check::new("kernel", version(&release), Verdict::Failed),
-        Check::new("io_uring", ring.map_err(|e| e.to_string()), Verdict::Failed),
+        Check::new("kernel", version(&release), Verdict::Warning),
+        io_backend(),
         Check::new("huge pages", huge_pages(), Verdict::Warning),
     ];
     for (name, feature) in MODULES {
@@ -39,10 +39,28 @@ pub(super) fn checks() -> Vec<Check> {
     checks
 }
 
+fn io_backend() -> Check {
+    if let Err(error) = Reactor::new(ReactorConfig::default()) {
+        return Check::new("io_uring", Err(error.to_string()), Verdict::Failed);
+    }
+    let selection = backend::selected();
+    let detail = format!(
+        "using {}: {}",
+        selection.backend().name(),
+        selection.reason()
+    );
+    let state = if selection.backend() == Backend::IoUring || selection.is_forced() {
+        Ok(detail)
+    } else {
+        Err(detail)
+    };
+    Check::new("io_uring", state, Verdict::Warning)
+}
+
 fn version(release: &str) -> Result<String, String> {
     match release.parse::<KernelVersion>() {
         Ok(version) if version >= KernelVersion::new(6, 1, 0) => Ok(release.to_owned()),
-        _ => Err(format!("{release}; Linux 6.1 or newer is required")),
+        _ => Err(format!("{release}; kernels before 6.1 are not tested")),
     }
 }
 
@@ -79,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn old_kernels_fail() {
+    fn old_kernels_get_a_warning() {
         for release in ["6.1.0-37-amd64", "6.12.9+deb12-amd64", "7.0.0"] {
             version(release).unwrap();
         }

@@ -43,9 +43,6 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 const BEGUN: &str = "the volume cannot be attached until a revert completes: repeat the command, or revert to \
      another snapshot";
-/// What to do where a command cannot hold a volume itself.
-const NO_IO_URING: &str = "this command needs io_uring, which container runtimes block by default: set the chart \
-     value backups.enabled and run it in the backup pod's toolbox container";
 
 /// Runs the command.
 pub async fn run(args: &RevertArgs, context: &mut Context) -> Result<()> {
@@ -119,8 +116,7 @@ fn failure(volume: &str, error: &RevertError) -> CliError {
         RevertError::Metadata(status) => CliError::from_status(&doing, status),
         RevertError::Host(error @ HostError::Reactor(why)) => CliError::error(format!(
             "cannot {doing}: {error}: {why}; nothing was changed"
-        ))
-        .hint(NO_IO_URING),
+        )),
         other => CliError::error(format!("cannot {doing}: {other}")).hint(BEGUN),
     }
 }
@@ -140,11 +136,11 @@ mod tests {
     }
 
     #[test]
-    fn without_io_uring_it_is_said_why_and_that_nothing_happened() {
+    fn without_a_reactor_it_is_said_why_and_that_nothing_happened() {
         let refused = std::io::Error::from(std::io::ErrorKind::PermissionDenied);
         let error = RevertError::Host(HostError::Reactor(refused));
         let shown = failure("v", &error);
         assert!(shown.message.contains("permission denied; nothing"));
-        assert!(shown.hint.is_some_and(|h| h.contains("backups.enabled")));
+        assert_eq!(shown.hint, None);
     }
 }

@@ -89,7 +89,7 @@ pub(super) fn run_node(options: NodeArgs) -> anyhow::Result<ExitCode> {
         state_dir: options.state_dir,
         socket: options.socket,
         local_sockets: options.local_sockets,
-        threads: options.threads.apply(),
+        threads: options.threads.apply()?,
         share: (options.share_ip).map(|ip| share_address(ip, options.share_network.as_ref())),
         close_timeout: Duration::from_secs(options.close_timeout),
         observer: observer(options.metrics)?,

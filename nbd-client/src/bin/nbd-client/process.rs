@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use ashlar_platform::observe::{Observer, Served};
+use ashlar_platform::reactor::backend;
 use ashlar_platform::sizing::{self, Resources};
 
 /// Installs the metrics recorder if an address is configured.
@@ -65,13 +66,17 @@ pub(super) struct ThreadArgs {
     /// is one per four CPUs, up to 4.
     #[arg(long, value_name = "N", env = "ASHLAR_IO_THREADS", value_parser = clap::value_parser!(u16).range(0..=16))]
     io_threads: Option<u16>,
+    /// Choose the I/O back end: auto, io-uring or epoll. `auto` uses io_uring if the kernel allows it.
+    #[arg(long, value_name = "NAME", env = backend::VARIABLE, default_value = "auto")]
+    io_backend: backend::Preference,
 }
 
 impl ThreadArgs {
-    /// Sets the process's I/O threads, and returns the number of workers.
-    pub(super) fn apply(&self) -> usize {
+    /// Sets the process's I/O back end and threads, and returns the number of workers.
+    pub(super) fn apply(&self) -> std::io::Result<usize> {
+        backend::select(self.io_backend)?;
         let resources = Resources::available();
         sizing::set_io_threads(self.io_threads.map_or(resources.io_threads(), usize::from));
-        self.threads.map_or(resources.workers(), usize::from)
+        Ok(self.threads.map_or(resources.workers(), usize::from))
     }
 }

@@ -187,7 +187,7 @@ pub(super) fn run_serve(options: ServeArgs, volumes: Vec<VolumeSpec>) -> anyhow:
         force: options.force,
         trust_suspects: options.trust_suspects,
         share: options.share,
-        threads: options.threads.apply(),
+        threads: options.threads.apply()?,
         node: options.node.or(own.map(|i| i.name)),
         local_sockets: options.local_sockets,
         stats_socket: options.stats_socket,

@@ -93,7 +93,7 @@ pub(in crate::client) fn reactor_config() -> ReactorConfig {
 /// Starts a worker; its messages go to `control`.
 ///
 /// # Errors
-/// If there is no thread or no io_uring to be had.
+/// If there is no thread or no reactor to be had.
 pub fn spawn_worker(
     config: WorkerConfig,
     control: mpsc::Sender<FromWorker>,

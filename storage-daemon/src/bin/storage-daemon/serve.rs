@@ -12,6 +12,7 @@ use ashlar_platform::input::labels::Labels;
 use ashlar_platform::input::network::Network;
 use ashlar_platform::input::{duration, file, size};
 use ashlar_platform::observe::Observer;
+use ashlar_platform::reactor::backend;
 use ashlar_platform::sizing::{self, Resources};
 use ashlar_proto::access::Role;
 use ashlar_proto::rpc::daemon::storage_daemon_server::StorageDaemonServer;
@@ -97,6 +98,9 @@ pub(super) struct Serve {
     /// is one per four CPUs, up to 4.
     #[arg(long, value_name = "N", env = "ASHLAR_IO_THREADS", value_parser = clap::value_parser!(u16).range(0..=16))]
     io_threads: Option<u16>,
+    /// Choose the I/O back end: auto, io-uring or epoll. `auto` uses io_uring if the kernel allows it.
+    #[arg(long, value_name = "NAME", env = backend::VARIABLE, default_value = "auto")]
+    io_backend: backend::Preference,
     /// Choose when to discard freed space (TRIM or UNMAP on devices, holes in files).
     #[arg(long, value_enum, default_value_t)]
     discard: DiscardPolicy,
@@ -164,6 +168,7 @@ pub(super) fn serve(mut arguments: Serve) -> anyhow::Result<()> {
     if let Some(tls) = tls.as_ref().filter(|_| arguments.data_tls) {
         check_identity(&tls.credentials().identity, &arguments.node_name)?;
     }
+    backend::select(arguments.io_backend)?;
     let resources = Resources::available();
     sizing::set_io_threads(
         arguments

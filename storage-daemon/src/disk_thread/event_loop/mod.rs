@@ -166,7 +166,7 @@ impl DiskThread {
             buffer_pool_bytes: BUFFER_POOL_BYTES,
             ..ReactorConfig::default()
         };
-        let mut reactor = Reactor::new(sizes).map_err(io("create an io_uring"))?;
+        let mut reactor = Reactor::new(sizes).map_err(io("create a reactor"))?;
         let device = ashlar_platform::disk::sequence(&path);
         let boot_id =
             boot::id(config.failure_note.as_deref(), device).map_err(io("read the boot id"))?;

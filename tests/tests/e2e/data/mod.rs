@@ -3,6 +3,7 @@
 mod chaos;
 mod corruption;
 mod crashes;
+mod io_backends;
 mod io_threads;
 mod multi_attach;
 mod nbd_clients;

@@ -204,12 +204,15 @@ fn a_killed_process_frees_its_disk_and_sockets_at_once(cluster: &Cluster, node: 
 fn disabled_io_uring_is_explained(cluster: &Cluster, node: &mut AttachNode) {
     node.ok("echo 2 >/proc/sys/kernel/io_uring_disabled");
     let cause = "kernel.io_uring_disabled is 2";
-    let (status, output) = node.run(&format!("timeout 120 {}", nbd_server(cluster)));
+    let (status, output) = node.run(&format!(
+        "timeout 120 {} --io-backend io-uring",
+        nbd_server(cluster)
+    ));
     assert!(status == 1 && output.contains(cause), "{status}: {output}");
-    // A storage daemon keeps running, and retries the disk.
+    // A storage daemon falls back to epoll, and logs why.
     node.ok(&format!(
-        "{} >/tmp/daemon.log 2>&1 &
-         until grep -q '{cause}' /tmp/daemon.log; do
+        "{} --io-backend auto >/tmp/daemon.log 2>&1 &
+         until grep -q 'epoll.*{cause}' /tmp/daemon.log; do
              kill -0 $! || {{ cat /tmp/daemon.log; exit 1; }}; sleep 0.3
          done",
         storage_daemon(cluster)

@@ -168,7 +168,7 @@ fn doctor_tells_usable_disks_from_others() {
             .unwrap();
         let checks: Vec<Value> = serde_json::from_slice(&output.stdout).unwrap();
         let ring = checks.iter().find(|check| check["check"] == "io_uring");
-        assert_eq!(ring.unwrap()["result"], "ok");
+        assert_ne!(ring.unwrap()["result"], "failed");
         let check = checks.last().unwrap();
         assert_eq!(check["result"], result, "{check}");
         assert!(
