@@ -9,6 +9,7 @@ use ashlar_platform::telemetry::carry;
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::node as pb;
 use ashlar_proto::rpc::node::node_attach_client::NodeAttachClient;
+use nbd_client::node::device::owner::Owner;
 use nbd_client::node::explain_attach_error;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
@@ -46,6 +47,18 @@ impl Attacher {
     /// Whether the server of a share runs on this node, and so has the volume's device for itself.
     pub fn is_served(&self, volume: VolumeId) -> Result<bool> {
         Claim::is_held(&self.socket, volume)
+    }
+
+    /// The id in the names of this node's devices and mappings of a volume. Nodes that share a
+    /// kernel have different ones.
+    pub(crate) fn device_id(&self, volume: VolumeId) -> Result<VolumeId> {
+        let owner = Owner::of_service(&self.socket).map_err(|e| {
+            Error::system(
+                format!("read the device owner beside {}", self.socket.display()),
+                e,
+            )
+        })?;
+        Ok(owner.device_id(volume))
     }
 
     /// Makes a device of a volume, or finds the one that there is.

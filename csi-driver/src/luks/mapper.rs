@@ -6,10 +6,13 @@
 //! Whoever attaches a volume for pods gives its mapper the volume's name. The server of a share adds that of the device: when one was killed the
 //! kernel's NFS server may go on to use what it had, mapper and device, where nobody can take them away. So the next one has others. Likewise a
 //! container may keep the mapper of a volume that this node had lost: the next one for pods has another name while that is there.
+//!
+//! Names are global to the kernel, so callers pass a volume's device id (`Attacher::device_id`).
 
 use std::path::{Path, PathBuf};
 
 use ashlar_proto::ids::VolumeId;
+use nbd_client::node::device::static_dev;
 
 use crate::error::{Error, Result};
 use crate::mounter::DeviceNumber;
@@ -58,7 +61,7 @@ pub fn name_for_pods(volume: VolumeId, device: &Path) -> Result<String> {
 /// The mappers that were made of a volume for pods.
 pub fn for_pods(volume: VolumeId) -> Result<Vec<Mapper>> {
     let common = name(volume);
-    find_in(Path::new(BLOCK_DEVICES), |n| {
+    find_all(|n| {
         let rest = n.strip_prefix(&common);
         rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(NEXT))
     })
@@ -72,20 +75,30 @@ pub fn name_for_server(volume: VolumeId, device: &Path) -> String {
 
 /// The mapper with a name, if there is one.
 pub fn find(name: &str) -> Result<Option<Mapper>> {
-    let found = find_in(Path::new(BLOCK_DEVICES), |n| n == name)?;
+    let found = find_all(|n| n == name)?;
     Ok(found.into_iter().next())
 }
 
 /// The device-mapper devices, of any target, whose names begin with `prefix`.
 pub fn with_prefix(prefix: &str) -> Result<Vec<Mapper>> {
-    find_in(Path::new(BLOCK_DEVICES), |n| n.starts_with(prefix))
+    find_all(|n| n.starts_with(prefix))
 }
 
 /// The mapper of a volume over its device, whoever made it, if there is one.
 pub fn over(volume: VolumeId, device: DeviceNumber) -> Result<Option<Mapper>> {
     let common = name(volume);
-    let found = find_in(Path::new(BLOCK_DEVICES), |n| n.starts_with(&common))?;
+    let found = find_all(|n| n.starts_with(&common))?;
     Ok(found.into_iter().find(|m| m.is_over(device)))
+}
+
+/// The mappers with a wanted name, each with a device node.
+fn find_all(is_wanted: impl Fn(&str) -> bool) -> Result<Vec<Mapper>> {
+    let mappers = find_in(Path::new(BLOCK_DEVICES), is_wanted)?;
+    for Mapper { path, .. } in &mappers {
+        static_dev::provide("block", path)
+            .map_err(|e| Error::system(format!("provide {}", path.display()), e))?;
+    }
+    Ok(mappers)
 }
 
 fn find_in(directory: &Path, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<Mapper>> {

@@ -80,7 +80,7 @@ async fn rotate(attacher: &Attacher, id: VolumeId, keys: &Keys) -> anyhow::Resul
     }
     let device = PathBuf::from(attachment.device);
     let number = mounter::device_number(&device)?;
-    if mapper::over(id, number)?.is_none() {
+    if mapper::over(attacher.device_id(id)?, number)?.is_none() {
         bail!("the volume is not encrypted, or not staged");
     }
     Ok(luks::rotate_alone(&device, keys).await?)

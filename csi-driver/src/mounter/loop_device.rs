@@ -11,6 +11,8 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nbd_client::node::device::static_dev;
+
 use super::programs::run_ok;
 use super::{DeviceNumber, blocking};
 use crate::error::{Error, Result};
@@ -122,9 +124,18 @@ fn kernel_name(devices: &Path, backing_file: &str) -> Option<OsString> {
     }
 }
 
+/// Provides the nodes of free loop devices in a static `/dev`.
+pub(crate) async fn provide_nodes() -> Result<()> {
+    blocking(|| {
+        static_dev::provide_loop_nodes().map_err(|e| Error::system("provide loop device nodes", e))
+    })
+    .await
+}
+
 /// Attaches a free loop device to `backing` and returns its node.
 pub(super) async fn attach(backing: &Path, options: &[&str]) -> Result<PathBuf> {
     super::load_module("loop").await;
+    provide_nodes().await?;
     let backing = backing.to_string_lossy();
     let arguments = [&["--find", "--show"], options, &[&*backing]].concat();
     let finished = run_ok("losetup", &arguments, LOSETUP_TIMEOUT).await?;

@@ -29,7 +29,7 @@ use tokio::sync::oneshot;
 pub use mountinfo::{DeviceNumber, Mount, at, mounts, parse as parse_mounts};
 pub use options::MountOptions;
 pub use programs::ProgramError;
-pub(crate) use programs::{Finished, run_ok, run_with};
+pub(crate) use programs::{Finished, run_ok, run_watched, run_with};
 
 use crate::error::{Error, Result};
 use crate::params::storage_class::FsType;

@@ -3,6 +3,7 @@
 //! Invariants: no shell; no input but what is given (it may be a key: it is neither logged nor in an error); the C locale;
 //! a program that exceeds its time is killed; what it printed is in the error, cut.
 
+use std::convert::Infallible;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -63,6 +64,17 @@ pub async fn run_with(
     input: Option<&[u8]>,
     limit: Duration,
 ) -> Result<Finished, ProgramError> {
+    run_watched(program, arguments, input, limit, |_| std::future::pending()).await
+}
+
+/// As [`run_with`], and polls `watch`, which gets the process id, until the program exits.
+pub async fn run_watched<F: Future<Output = Infallible>>(
+    program: &'static str,
+    arguments: &[&str],
+    input: Option<&[u8]>,
+    limit: Duration,
+    watch: impl FnOnce(Option<u32>) -> F,
+) -> Result<Finished, ProgramError> {
     let started = std::time::Instant::now();
     let mut child = Command::new(program)
         .args(arguments)
@@ -78,6 +90,7 @@ pub async fn run_with(
         .kill_on_drop(true)
         .spawn()
         .map_err(|source| ProgramError::Start { program, source })?;
+    let watch = watch(child.id());
     let finish = async move {
         if let (Some(input), Some(mut pipe)) = (input, child.stdin.take()) {
             // A program that ended without reading it says why.
@@ -85,7 +98,12 @@ pub async fn run_with(
         }
         child.wait_with_output().await
     };
-    let output = match tokio::time::timeout(limit, finish).await {
+    let finished = tokio::select! {
+        biased;
+        finished = tokio::time::timeout(limit, finish) => finished,
+        never = watch => match never {},
+    };
+    let output = match finished {
         Err(_) => return Err(ProgramError::TimedOut { program, limit }),
         Ok(Err(source)) => return Err(ProgramError::Start { program, source }),
         Ok(Ok(output)) => output,

@@ -107,17 +107,17 @@ impl NodeService {
             .map_or(pb::FormatState::Unspecified, pb::VolumeFormat::state);
         let name = if staging.serves {
             // One of this name may be on its way out.
-            let name = mapper::name_for_server(staging.id, &device.path);
+            let name = mapper::name_for_server(device.id, &device.path);
             take_away(staging.id, &name).await?;
             name
         } else {
-            let mut there = mapper::for_pods(staging.id)?.into_iter();
+            let mut there = mapper::for_pods(device.id)?.into_iter();
             let there = there.find(|m| m.is_over(device.number));
             if let Some(there) = there.filter(|_| state != pb::FormatState::Formatting) {
                 return grown(device, there).await;
             }
             self.close(staging.id).await?;
-            mapper::name_for_pods(staging.id, &device.path)?
+            mapper::name_for_pods(device.id, &device.path)?
         };
         let found = step("probe", filesystem::probe(&device.path)).await?;
         let has_data = device.attachment.has_data;
@@ -207,7 +207,7 @@ impl NodeService {
     /// attachment are removed on their last close.
     pub(super) async fn close(&self, id: VolumeId) -> Result<()> {
         self.remove_read_only_devices(id).await?;
-        for there in mapper::for_pods(id)? {
+        for there in mapper::for_pods(self.attacher.device_id(id)?)? {
             let current = self.device(id).await?.and_then(|device| device.mapper);
             if current.as_ref() == Some(&there.name) {
                 take_away(id, &there.name).await?;

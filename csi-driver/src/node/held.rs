@@ -26,10 +26,10 @@ impl Held {
     }
 
     /// Holds the device of a volume, if it still is that.
-    pub async fn device(path: &Path, volume: VolumeId) -> Result<Self> {
+    pub async fn device(path: &Path, volume: VolumeId, device_id: VolumeId) -> Result<Self> {
         let path = path.to_owned();
         let opening = blocking(move || {
-            let opened = device::open(&path, &volume.to_string());
+            let opened = device::open(&path, &device_id.to_string());
             opened.map_err(|e| Error::system(format!("open {}", path.display()), e))
         });
         let lost = || {

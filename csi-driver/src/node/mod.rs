@@ -92,6 +92,8 @@ struct Staging {
 /// A device of nbd-client, or the decrypted device or replay overlay on top of it.
 #[derive(Clone, Debug)]
 struct Device {
+    /// See [`Attacher::device_id`].
+    id: VolumeId,
     path: PathBuf,
     number: DeviceNumber,
     /// As large as what pods see.
@@ -128,12 +130,12 @@ impl NodeService {
             // Without a path it is only being made, or another program took it down.
             Some(attachment) if is_fenced(&attachment) || attachment.device.is_empty() => Ok(None),
             Some(attachment) => {
-                let device = device(attachment)?;
-                let device = match mapper::over(id, device.number)? {
+                let device = device(attachment, self.attacher.device_id(id)?)?;
+                let device = match mapper::over(device.id, device.number)? {
                     Some(mapper) => device.under(mapper),
                     None => device,
                 };
-                Ok(Some(device.or_overlay(id)?.0))
+                Ok(Some(device.or_overlay()?.0))
             }
             None => Ok(None),
         }
@@ -144,10 +146,11 @@ fn is_fenced(attachment: &attach_pb::Attachment) -> bool {
     attachment.state() == attach_pb::AttachmentState::Fenced
 }
 
-fn device(attachment: attach_pb::Attachment) -> Result<Device> {
+fn device(attachment: attach_pb::Attachment, id: VolumeId) -> Result<Device> {
     let path = PathBuf::from(&attachment.device);
     let number = mounter::device_number(&path)?;
     Ok(Device {
+        id,
         path,
         number,
         size_bytes: attachment.size_bytes,
@@ -161,6 +164,7 @@ impl Device {
     /// The decrypted device over this one.
     fn under(self, mapper: mapper::Mapper) -> Self {
         Self {
+            id: self.id,
             path: mapper.path,
             number: mapper.number,
             size_bytes: mapper.size_bytes,

@@ -167,6 +167,8 @@ impl Publishing {
 
     /// Binds the device's node, or that of a new read-only view if the pod must not write.
     async fn block(&self, device: &Device) -> Result<()> {
+        // Kubelet then locks the device with a loop device of its own.
+        loop_device::provide_nodes().await?;
         let needs_view = self.read_only && !device.attachment.read_only;
         let views = View::of(&device.path).await?;
         let mounts = blocking(mounter::mounts).await?;

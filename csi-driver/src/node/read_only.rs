@@ -18,8 +18,8 @@ use crate::mounter::{self, overlay};
 
 impl Device {
     /// The replay overlay of this device if there is one, else this device.
-    pub(super) fn or_overlay(self, id: VolumeId) -> Result<(Self, bool)> {
-        Ok(match mapper::find(&overlay_name(id, &self.path))? {
+    pub(super) fn or_overlay(self) -> Result<(Self, bool)> {
+        Ok(match mapper::find(&overlay_name(self.id, &self.path))? {
             None => (self, false),
             Some(overlay) => {
                 let device = Self {
@@ -35,9 +35,9 @@ impl Device {
     /// Creates the replay overlay of this device and returns it.
     pub(super) async fn add_overlay(self, staging: &Staging) -> Result<Self> {
         tracing::info!(volume = %staging.id, "replaying the journal into a temporary overlay");
-        let name = overlay_name(staging.id, &self.path);
+        let name = overlay_name(self.id, &self.path);
         overlay::create(&name, &self.path, self.size_bytes, &staging.path).await?;
-        match self.or_overlay(staging.id)? {
+        match self.or_overlay()? {
             (overlay, true) => Ok(overlay),
             (_, false) => Err(Error::Internal(
                 "the new overlay is missing; see the kernel's log",
@@ -59,16 +59,20 @@ impl NodeService {
     /// Removes the views and overlays of a volume. Fails if one is still mounted.
     pub(super) async fn remove_read_only_devices(&self, id: VolumeId) -> Result<()> {
         let mut devices: Vec<PathBuf> = self.device_path(id).await?.into_iter().collect();
-        devices.extend(mapper::for_pods(id)?.into_iter().map(|m| m.path));
+        let device_id = self.attacher.device_id(id)?;
+        devices.extend(mapper::for_pods(device_id)?.into_iter().map(|m| m.path));
         for device in &devices {
             for view in View::of(device).await? {
                 require_unmounted(id, &view.path).await?;
                 loop_device::detach(&view.path).await?;
             }
         }
-        for found in mapper::with_prefix(&overlay_name(id, Path::new("")))? {
+        for found in mapper::with_prefix(&overlay_name(device_id, Path::new("")))? {
             require_unmounted(id, &found.path).await?;
-            match devices.iter().any(|d| overlay_name(id, d) == found.name) {
+            match devices
+                .iter()
+                .any(|d| overlay_name(device_id, d) == found.name)
+            {
                 true => overlay::remove(&found.name).await?,
                 // Left from an earlier attachment. It must not block the current one.
                 false => overlay::remove_after_use(&found.name).await?,

@@ -204,7 +204,9 @@ impl NodeService {
             return Ok(None);
         }
         let read_only = staging.read_only || options.read_only();
-        if !read_only && is_to_be_mended(staging, &device).await? {
+        if (!read_only || is_broken(&device.attachment))
+            && is_to_be_mended(staging, &device).await?
+        {
             tracing::warn!(
                 volume = %staging.id,
                 path = %staging.path.display(),
@@ -235,6 +237,8 @@ impl NodeService {
             Some(old) if old.state() == attach_pb::AttachmentState::Detaching => {
                 self.attacher.detach(staging.id).await?;
             }
+            // nbd-client replaces a broken loop device once nothing is stacked on it.
+            Some(old) if is_broken(&old) => self.close(staging.id).await?,
             // An older driver ignores the front end, and may have staged the volume.
             Some(old) if old.kind() == attach_pb::DeviceKind::Nbd && !old.device.is_empty() => {
                 kind = old.kind()
@@ -252,8 +256,8 @@ impl NodeService {
         };
         let attachment = self.attacher.attach(request).await?;
         let has_data = attachment.has_data;
-        let mut device = device(attachment)?;
-        let held = Held::device(&device.path, staging.id).await?;
+        let mut device = device(attachment, self.attacher.device_id(staging.id)?)?;
+        let held = Held::device(&device.path, staging.id, device.id).await?;
         device._open = Some(Arc::new(held));
         if device.attachment.read_only != staging.read_only {
             return Err(Error::Exists(format!(
@@ -268,10 +272,15 @@ impl NodeService {
             )));
         }
         // It may have been attached before the volume grew.
-        let is_ublk = kind == attach_pb::DeviceKind::Ublk;
+        let may_be_fixed = matches!(
+            device.attachment.kind(),
+            attach_pb::DeviceKind::Ublk | attach_pb::DeviceKind::Loop
+        );
         let resized = match self.attacher.resize(staging.id).await {
             // A pending expansion must not keep pods from starting. NodeExpandVolume reports it.
-            Err(error) if is_ublk && error.code() == Code::FailedPrecondition => return Ok(device),
+            Err(error) if may_be_fixed && error.code() == Code::FailedPrecondition => {
+                return Ok(device);
+            }
             other => other?,
         };
         device.attachment.size_bytes = resized.size_bytes;
@@ -349,7 +358,7 @@ async fn mount(
             blocking(move || mounter::mount(&from, &path, fs, &options)),
         )
     };
-    let (device, has_overlay) = device.or_overlay(staging.id)?;
+    let (device, has_overlay) = device.or_overlay()?;
     match attempt(&device).await {
         Err(error) if staging.read_only && !has_overlay && mounter::needs_replay(&error) => {
             let overlay = device.add_overlay(staging).await?;
@@ -365,6 +374,10 @@ fn left_over(refused: &Error, error: &Error) -> Error {
     Error::remote(refused.to_string(), Status::unavailable(why))
 }
 
+fn is_broken(attachment: &attach_pb::Attachment) -> bool {
+    attachment.state() == attach_pb::AttachmentState::Broken
+}
+
 async fn staging_mount(staging: &Staging) -> Result<Option<mounter::Mount>> {
     let path = staging.path.clone();
     blocking(move || Ok(mounter::at(&mounter::mounts()?, &path).cloned())).await
@@ -373,7 +386,8 @@ async fn staging_mount(staging: &Staging) -> Result<Option<mounter::Mount>> {
 /// Whether a mounted file system met an error, and can be checked because nobody but its staging path has it. Kubelet does not unstage it as long as
 /// another pod waits for it here, and every new pod would get what the last one could not use.
 async fn is_to_be_mended(staging: &Staging, device: &Device) -> Result<bool> {
-    if !filesystem::met_error(&device.path, &staging.path).await? {
+    if !is_broken(&device.attachment) && !filesystem::met_error(&device.path, &staging.path).await?
+    {
         return Ok(false);
     }
     let user = mounted_at(device.path.clone(), Some(staging.path.clone())).await?;
@@ -415,9 +429,12 @@ pub(super) async fn mounted_at(
 
 /// Whether a mount is a bind mount of a device's file.
 pub(super) fn is_device_file(mount: &mounter::Mount, device: &Path) -> bool {
-    mount.fs_type == "devtmpfs"
-        && device.file_name().is_some()
+    // A container node's /dev is a tmpfs.
+    let holds_node =
+        || rustix::fs::stat(device).is_ok_and(|node| mount.device == node.st_dev.into());
+    device.file_name().is_some()
         && mount.root.file_name() == device.file_name()
+        && (mount.fs_type == "devtmpfs" || holds_node())
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ use tokio_stream::wrappers::UnixListenerStream;
 
 use super::attachment::record::{self, Records};
 use super::attachment::table::{Attachments, State};
+use super::device::owner::Owner;
 use super::error::NodeError;
 use super::link_monitor::watch_links;
 use super::restart::handover;
@@ -119,6 +120,10 @@ pub async fn run(config: NodeConfig, shutdown: impl Future<Output = ()>) -> Resu
         .map_err(state("cannot read or create the client id"))?;
     let records = Records::open(&config.state_dir)
         .map_err(state("cannot create the attachments directory"))?;
+    let is_idle = locked && records.load().map_err(NodeError::Record)?.is_empty();
+    Owner::establish(&config.state_dir, &config.socket, client, is_idle).map_err(state(
+        "cannot record the device owner there and beside the socket",
+    ))?;
     let boot_id = ashlar_platform::boot_id().map_err(state("cannot read the boot id"))?;
     let (host, mut threads) = Host::start(HostConfig {
         metadata: config.metadata.clone(),

@@ -124,7 +124,10 @@ impl NodeService {
     /// Takes the decrypted device away of a server that is told to end while it opens the volume: the kernel does not know yet that it is to do so.
     async fn close_for_server(&self, id: VolumeId) -> Result<()> {
         match self.device_path(id).await? {
-            Some(device) => take_away(id, &mapper::name_for_server(id, &device)).await,
+            Some(device) => {
+                let name = mapper::name_for_server(self.attacher.device_id(id)?, &device);
+                take_away(id, &name).await
+            }
             None => Ok(()),
         }
     }

@@ -20,6 +20,9 @@ use crate::process::{ThreadArgs, observer, run_daemon, serve_metrics, shutdown_s
 
 /// Set in the environment of a process that has handed its devices over and restarted in standby.
 const HANDED_OVER: &str = "ASHLAR_NODE_HANDED_OVER";
+/// The report of a node that attaches volumes without NBD. The operator matches its first word.
+const LOOP_FALLBACK: &str = "LoopDevices: this container has no kernel NBD, so volumes use loop \
+    devices, which fail when nbd-client restarts. NBD needs Linux 6.4 and `modprobe nbd` on the host";
 
 #[derive(Args, Debug)]
 pub(super) struct NodeArgs {
@@ -170,14 +173,15 @@ pub(super) struct CheckArgs {
 }
 
 pub(super) fn run_check(options: &CheckArgs) -> anyhow::Result<ExitCode> {
-    let checked = node::device::require_nbd().map_err(anyhow::Error::from);
-    match (&options.report, checked) {
-        (Some(path), Err(problem)) => {
-            tracing::warn!("{problem:#}");
-            let written = std::fs::write(path, format!("{problem:#}"));
-            written.with_context(|| format!("cannot write {}", path.display()))?;
-        }
-        (_, checked) => checked?,
+    let report = match node::device::check().map_err(anyhow::Error::from) {
+        Ok(false) => return Ok(ExitCode::SUCCESS),
+        Ok(true) => LOOP_FALLBACK.to_owned(),
+        Err(problem) if options.report.is_some() => format!("{problem:#}"),
+        Err(problem) => return Err(problem),
+    };
+    tracing::warn!("{report}");
+    if let Some(path) = &options.report {
+        std::fs::write(path, report).with_context(|| format!("cannot write {}", path.display()))?;
     }
     Ok(ExitCode::SUCCESS)
 }

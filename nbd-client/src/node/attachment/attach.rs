@@ -18,7 +18,7 @@ use super::shared::{is_left_behind, is_published};
 use super::table::{Attachment, Attachments, Claim, State, VolumeName, observe};
 use crate::client::{HostedVolume, OpenSpec, PassedSocket, UblkEvent, VolumeStatus};
 use crate::node::blocking::blocking;
-use crate::node::device::{self, Spec, loopdev, ublk};
+use crate::node::device::{self, Spec, loopdev, static_dev, ublk};
 use crate::node::error::NodeError;
 
 /// Connections of a device unless told otherwise.
@@ -122,8 +122,10 @@ impl AttachRequest {
                 )));
             }
         }
+        let is_fallback =
+            (self.kind, record.kind) == (Kind::Nbd, Kind::Loop) && static_dev::is_static();
         let same = record.read_only == self.read_only
-            && record.kind == self.kind
+            && (record.kind == self.kind || is_fallback)
             && record.shared == self.share
             && record.block_size == self.block_size;
         if same {
@@ -182,6 +184,14 @@ impl Attachments {
         };
         if claim.get().is_some() {
             return Err(NodeError::Pending(id));
+        }
+        let needs_fallback = || Ok::<_, NodeError>(device::needs_loop_fallback());
+        if request.kind == Kind::Nbd && blocking(needs_fallback).await? {
+            tracing::warn!(
+                volume = volume.name,
+                "this container has no kernel NBD; using a loop device"
+            );
+            request.kind = Kind::Loop;
         }
         let started = std::time::Instant::now();
         let outcome = self.attach_new(&claim, &request, &volume).await;

@@ -16,8 +16,10 @@ use ashlar_proto::rpc::metadata as pb;
 
 use super::detach::require_unused;
 use super::metadata::with_timeout;
+use super::open::close_or_abandon;
 use super::record::Record;
 use super::table::{Attachment, Attachments, Claim, State, VolumeName};
+use crate::client::HostedVolume;
 use crate::node::error::NodeError;
 
 /// Pause between looks at whether a broken device is still used.
@@ -74,6 +76,26 @@ impl Attachments {
             }
         });
         claim.change(|a| a.supervisor = Some(task.abort_handle()));
+    }
+
+    /// Marks a loop device as broken if its nbdfuse has exited, as it does with the container of
+    /// the previous process. Pauses first, for connections that are being passed.
+    pub(super) async fn break_without_nbdfuse(
+        &self,
+        volume: ashlar_proto::ids::VolumeId,
+        hosted: &HostedVolume,
+    ) -> bool {
+        tokio::time::sleep(LOOK_PAUSE).await;
+        if hosted.status().connections == 0
+            && !self.loop_paths(volume).has_nbdfuse()
+            && let Ok(claim) = self.claim(volume)
+            && let Some(present) = claim.get().filter(|a| a.state == State::Attached)
+        {
+            close_or_abandon(hosted).await;
+            self.mark_broken(&claim, present.record);
+            return true;
+        }
+        false
     }
 
     async fn try_clear(&self, volume: ashlar_proto::ids::VolumeId) -> Result<(), NodeError> {

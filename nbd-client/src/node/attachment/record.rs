@@ -14,6 +14,7 @@ use ashlar_proto::ids::{ClientId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::client::DataLossMarker;
+use crate::node::device::owner::Owner;
 
 const VERSION: u32 = 1;
 /// Before the umask. The state directory restricts access.
@@ -72,7 +73,7 @@ pub struct Record {
 impl Record {
     /// What the kernel is told, and asked for, as the device's backend.
     pub fn backend(&self) -> String {
-        self.volume_id.to_string()
+        Owner::current().device_id(self.volume_id).to_string()
     }
 
     /// Whether the device waits where its volume is not served for a while, with all that is asked of it and had no answer, and nobody but its users

@@ -225,14 +225,24 @@ impl Attachments {
         while let Some(present) = self.shared.get(volume)
             && let Some(hosted) = &present.hosted
         {
-            let wanted = present.record.connections as usize;
-            let reconnects = present.record.kind != Kind::Loop;
-            let status = hosted.wait(|s| reconnects && s.connections < wanted).await;
+            let is_loop = present.record.kind == Kind::Loop;
+            let wanted = if is_loop {
+                1
+            } else {
+                present.record.connections as usize
+            };
+            let status = hosted.wait(|s| s.connections < wanted).await;
             if let Phase::Ended(ended) = status.phase {
                 if ended == Ended::SetAside && self.reopen_after_eviction(volume).await {
                     continue;
                 }
                 return self.ended(volume, ended).await;
+            }
+            if is_loop {
+                if self.break_without_nbdfuse(volume, hosted).await {
+                    return;
+                }
+                continue;
             }
             tracing::info!(
                 volume = present.record.volume,

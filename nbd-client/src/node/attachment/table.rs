@@ -95,7 +95,10 @@ impl Attachment {
             Kind::Nbd => device::path(index),
             Kind::Ublk if device::ublk::is_gone(index, self.record.volume_id) => return None,
             Kind::Ublk => device::ublk::path(index),
-            Kind::Loop => PathBuf::from(format!("/dev/loop{index}")),
+            Kind::Loop => match device::loopdev::serves(index, &self.record.backend()) {
+                Ok(false) => return None,
+                Ok(true) | Err(_) => device::loopdev::path(index),
+            },
         })
     }
 

@@ -22,6 +22,9 @@ use std::time::{Duration, Instant};
 use ashlar_proto::ids::VolumeId;
 use rustix::process::{Pid, Signal};
 
+use super::owner::Owner;
+use super::static_dev;
+
 /// Time for nbdfuse to show its file.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(10);
 const MOUNT_POLL: Duration = Duration::from_millis(10);
@@ -46,10 +49,44 @@ pub enum LoopError {
     Output(String),
 }
 
+/// The device node.
+pub fn path(index: u32) -> PathBuf {
+    PathBuf::from(format!("/dev/loop{index}"))
+}
+
+/// The inverse of [`path`].
+pub fn index_of(path: &Path) -> Option<u32> {
+    path.to_str()?.strip_prefix("/dev/loop")?.parse().ok()
+}
+
+/// Whether the path of the loop device's backing file has this device id.
+pub fn serves(index: u32, device_id: &str) -> io::Result<bool> {
+    match fs::read_to_string(format!("/sys/block/loop{index}/loop/backing_file")) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        backing => Ok(backing?.contains(device_id)),
+    }
+}
+
+/// Checks that the node has FUSE, loop devices and nbdfuse. Blocks.
+pub fn require() -> io::Result<()> {
+    static_dev::provide_fuse_node()?;
+    for node in ["/dev/fuse", "/dev/loop-control"] {
+        fs::File::open(node).map_err(|e| io::Error::other(format!("cannot open {node}: {e}")))?;
+    }
+    let ran = run(
+        "nbdfuse",
+        "print its version",
+        Command::new("nbdfuse").arg("--version"),
+    );
+    ran.map(drop).map_err(io::Error::other)
+}
+
 /// The paths of a volume's nbdfuse mount, socket and log.
 #[derive(Clone, Debug)]
 pub struct LoopPaths {
     directory: PathBuf,
+    /// The file's name in a shared kernel, whose nodes all have the same `directory`.
+    device_id: Option<String>,
     /// The volume's NBD export.
     pub socket: PathBuf,
     log: PathBuf,
@@ -61,7 +98,11 @@ impl LoopPaths {
         // As /proc will show it in arguments, and the kernel as a backing file.
         let loops = std::path::absolute(state_dir).unwrap_or_else(|_| state_dir.to_owned());
         let loops = fs::canonicalize(&loops).unwrap_or(loops).join("loop");
+        let owner = Owner::current();
         Self {
+            device_id: owner
+                .shares_kernel()
+                .then(|| owner.device_id(volume).to_string()),
             directory: loops.join(volume.to_string()),
             socket: loops.join(format!("{volume}.sock")),
             log: loops.join(format!("{volume}.log")),
@@ -69,7 +110,8 @@ impl LoopPaths {
     }
 
     fn file(&self) -> PathBuf {
-        self.directory.join(FILE)
+        self.directory
+            .join(self.device_id.as_deref().unwrap_or(FILE))
     }
 
     /// Makes the directories, so that the export can be listened on.
@@ -89,7 +131,11 @@ impl LoopPaths {
         // The kernel adds a note to the path of a file that is gone.
         let backing = backing.trim_end();
         let backing = backing.strip_suffix(" (deleted)").unwrap_or(backing);
-        Path::new(backing) == self.file()
+        match &self.device_id {
+            // The kernel omits the directory once the container that mounted it has exited.
+            Some(name) => Path::new(backing).ends_with(name),
+            None => Path::new(backing) == self.file(),
+        }
     }
 
     /// The loop device on this volume's file, if there is one.
@@ -100,6 +146,11 @@ impl LoopPaths {
             let index = name.to_str()?.strip_prefix("loop")?.parse().ok()?;
             self.has(index).then_some(index)
         })
+    }
+
+    /// Whether this volume's nbdfuse runs.
+    pub fn has_nbdfuse(&self) -> bool {
+        !self.nbdfuse_pids().is_empty()
     }
 
     /// The nbdfuse processes that have this volume's file as an argument.
@@ -166,6 +217,9 @@ fn start(paths: &LoopPaths, read_only: bool) -> io::Result<Child> {
 /// # Errors
 /// If a program is missing, or fails.
 pub fn attach(paths: &LoopPaths, read_only: bool, block_size: u32) -> Result<u32, LoopError> {
+    static_dev::provide_fuse_node()
+        .and_then(|()| static_dev::provide_loop_nodes())
+        .map_err(|error| LoopError::Command(error.to_string()))?;
     let mut child = start(paths, read_only).map_err(|error| {
         LoopError::Command(format!(
             "cannot run nbdfuse ({error}); install it (Debian: libnbd-bin), or load the nbd \

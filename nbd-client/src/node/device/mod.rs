@@ -2,12 +2,14 @@
 //! the fallback for kernels without NBD, and `ublk` the alternative front end.
 //!
 //! Invariants:
-//! - A device is changed only if its backend identifier is the volume's id.
+//! - A device is changed only if its backend identifier is the volume's device id ([`owner`]).
 //! - An offered socket was accepted by the kernel if it still has a peer.
 //! - The kernel never times out a live connection of a multi-attach volume ([`Spec`]).
 
 pub(super) mod loopdev;
 pub mod netlink;
+pub mod owner;
+pub mod static_dev;
 pub(super) mod ublk;
 
 use std::fs;
@@ -29,6 +31,9 @@ pub const TIMEOUT_SECONDS: u64 = 5;
 /// Requests wait for so long when no connection is left: this process may be away, and an error would
 /// end the file system on the device.
 pub const DEAD_CONNECTION_SECONDS: u64 = 365 * 24 * 3600;
+/// The same on a container node. Its kernel outlives it, and could neither remove the container nor
+/// finish a `sync` while requests wait. This is twice kubelet's longest restart delay.
+const CONTAINER_DEAD_CONNECTION_SECONDS: u64 = 600;
 /// What a socket takes before its peer reads.
 const SOCKET_BUFFER: usize = 1024 * 1024;
 /// Largest request, in KiB: the unit in which the engine takes writes.
@@ -210,6 +215,10 @@ pub fn in_use(path: &Path) -> io::Result<bool> {
 /// # Errors
 /// If it cannot be opened, or looked at.
 pub fn open(path: &Path, wanted: &str) -> io::Result<Option<fs::File>> {
+    if let Some(index) = loopdev::index_of(path) {
+        let file = fs::File::open(path)?;
+        return Ok(loopdev::serves(index, wanted)?.then_some(file));
+    }
     let Some(index) = ublk::index_of(path) else {
         return open_of(Path::new("/sys/block"), path, wanted);
     };
@@ -258,6 +267,13 @@ fn run_child(command: &mut Command) -> io::Result<()> {
 
 /// Writes a setting of a block queue, which waits for the requests in flight.
 fn write_queue_setting(file: &Path, value: &str) -> io::Result<()> {
+    if rustix::fs::access(file, rustix::fs::Access::WRITE_OK) == Err(Errno::ROFS) {
+        // kind makes sysfs read-only for its node's whole network namespace, privileged pods
+        // included. The child mounts a private one, and leaves the node's as it is.
+        let script = r#"mount -n -t sysfs sysfs /sys && echo "$1" >"$2""#;
+        let arguments = ["--net", "--mount", "sh", "-c", script, "sh", value];
+        return run_child(Command::new("unshare").args(arguments).arg(file));
+    }
     let arguments = ["-c", r#"echo "$1" >"$2""#, "sh", value];
     run_child(Command::new("sh").args(arguments).arg(file)).or_else(|_| fs::write(file, value))
 }
@@ -319,7 +335,10 @@ impl Spec {
             size_bytes: self.size_bytes,
             block_size: u64::from(self.block_size),
             timeout_seconds: if self.shared { 0 } else { TIMEOUT_SECONDS },
-            dead_connection_seconds: DEAD_CONNECTION_SECONDS,
+            dead_connection_seconds: match static_dev::is_static() {
+                true => CONTAINER_DEAD_CONNECTION_SECONDS,
+                false => DEAD_CONNECTION_SECONDS,
+            },
             server_flags: u64::from(self.flags),
             backend: &self.backend,
             sockets: sockets.iter().map(|s| s.as_fd()).collect(),
@@ -345,6 +364,10 @@ pub fn connect(spec: &Spec, sockets: &[OwnedFd]) -> Result<u32, DeviceError> {
     if spec.shared {
         // How often it looks for requests whose connection was replaced: else every 30 s.
         set("io_timeout", TIMEOUT_SECONDS * 1000);
+    }
+    if let Err(error) = provide_node("block", &path(index)) {
+        let _ = disconnect(index, &spec.backend);
+        return Err(error);
     }
     let until = Instant::now() + NODE_TIMEOUT;
     while !path(index).exists() {
@@ -402,6 +425,35 @@ pub fn require_nbd() -> Result<(), DeviceError> {
     modprobe("nbd", &["max_part=0", "nbds_max=0"]);
     // A container may lack modprobe or the modules. The default parameters work too.
     Ok(Nbd::open_or_autoload().map(drop)?)
+}
+
+/// Whether loop devices replace NBD on this node: it is a container, and the kernel offers it no
+/// NBD. Before Linux 6.4, only the initial network namespace has NBD. Blocks.
+pub(super) fn needs_loop_fallback() -> bool {
+    static_dev::is_static()
+        && matches!(
+            require_nbd(),
+            Err(DeviceError::Netlink(NetlinkError::NoNbd))
+        )
+}
+
+/// Checks that this node can attach volumes, and returns whether they get loop devices in place
+/// of NBD. Blocks.
+///
+/// # Errors
+/// If the kernel offers no suitable device, or device nodes cannot be created.
+pub fn check() -> Result<bool, DeviceError> {
+    static_dev::provide_loop_nodes().map_err(system("cannot provide device nodes"))?;
+    if !needs_loop_fallback() {
+        return require_nbd().map(|()| false);
+    }
+    let what = "this container has no kernel NBD, which needs Linux 6.4 and `modprobe nbd` on its \
+                host, and cannot use loop devices instead";
+    loopdev::require().map(|()| true).map_err(system(what))
+}
+
+fn provide_node(class: &str, path: &Path) -> Result<(), DeviceError> {
+    static_dev::provide(class, path).map_err(system(format!("cannot provide {}", path.display())))
 }
 
 /// Tries to load a kernel module, and logs the outcome.

@@ -1,7 +1,7 @@
 //! The ublk devices of volumes (docs/internals/ublk.md). All functions block.
 //!
 //! Invariants:
-//! - A device is changed only if its label is derived from the volume's id.
+//! - A device is changed only if its label is derived from the volume's device id.
 //! - A device is removed only without a server, so removal never waits for replicas.
 
 use std::path::{Path, PathBuf};
@@ -13,9 +13,10 @@ use ashlar_platform::ublk::{
 };
 use ashlar_proto::ids::VolumeId;
 
+use super::owner::Owner;
 use super::{
-    DISCARD_BYTES_MAX, DeviceError, NODE_POLL, TIMEOUT_SECONDS, block_size_bytes, modprobe, system,
-    write_queue_setting,
+    DISCARD_BYTES_MAX, DeviceError, NODE_POLL, TIMEOUT_SECONDS, block_size_bytes, modprobe,
+    provide_node, system, write_queue_setting,
 };
 
 /// Older kernels cannot delete a device that is still open, and have no feature flag for that.
@@ -50,9 +51,10 @@ pub fn require() -> Result<(), DeviceError> {
         let why = format!("it needs Linux {major}.{minor}, not {release}. Upgrade the kernel");
         return Err(DeviceError::NoUblk(why));
     }
-    if !Path::new(CONTROL_PATH).exists() {
+    if !Path::new("/sys/class/misc/ublk-control").exists() {
         modprobe("ublk_drv", &[]);
     }
+    provide_node("misc", Path::new(CONTROL_PATH))?;
     Control::open().map(drop).map_err(|error| {
         let why = format!("cannot open {CONTROL_PATH}: {error}. Run `modprobe ublk_drv`");
         DeviceError::NoUblk(why)
@@ -87,7 +89,7 @@ fn info(index: u32, volume: VolumeId) -> Result<Option<DeviceInfo>, DeviceError>
         return Ok(None);
     }
     let info = control("query", index, |control| control.info(index))?;
-    Ok(info.filter(|info| info.label == label(volume)))
+    Ok(info.filter(|info| info.label == label(Owner::current().device_id(volume))))
 }
 
 /// Like [`info`], but fails with [`DeviceError::UblkGone`] unless the block device exists.
@@ -122,7 +124,8 @@ pub fn find(volume: VolumeId) -> Result<Option<u32>, DeviceError> {
 
 /// Allocates a device, and returns its index.
 pub fn add(volume: VolumeId) -> Result<u32, DeviceError> {
-    let added = Control::open().and_then(|mut control| control.add(label(volume)));
+    let label = label(Owner::current().device_id(volume));
+    let added = Control::open().and_then(|mut control| control.add(label));
     added.map_err(system("cannot add a ublk device"))
 }
 
@@ -140,6 +143,7 @@ pub fn start(
         discard_bytes_max: DISCARD_BYTES_MAX as u32,
         read_only,
     };
+    provide_node("ublk-char", Path::new(&format!("/dev/ublkc{index}")))?;
     control("start", index, |control| {
         control.start(index, &spec, notify)
     })
@@ -159,6 +163,7 @@ pub fn tune(index: u32) -> Result<(), DeviceError> {
             tracing::warn!(index, name, %error, "cannot tune a ublk device; restarts may pause it longer");
         }
     }
+    provide_node("block", &path(index))?;
     let node = fs::metadata(path(index)).map(drop);
     node.map_err(system(format!("cannot find {}", path(index).display())))
 }
