@@ -167,7 +167,9 @@ refusals() {
     refused "stored" --set storage.sizing.stored=30
     refused "ioThreads" --set nbdClient.ioThreads=many
     refused "digest" --set image.node.digest=latest
-    refused "cannot be stored on" --set storageClasses[0].name=x,storageClasses[0].default=true,storageClasses[0].parameters.pool=a
+    refused "cannot be stored on" --set metadata.persistence.storageClassName=ashlar
+    refused "no entry named" --set defaultStorageClass=other
+    refused "ioBackend" --set ioBackend=aio
     refused "kubeletDir" --set csi.kubeletDir=var/lib/kubelet
     refused "network" --set storage.network=10.0.0.1
     refused "keepFreePercent" --set storage.hostDisk.keepFreePercent=5

@@ -6,6 +6,8 @@ import sys
 import tempfile
 from pathlib import Path
 
+import yaml
+
 CHART, VERSION = sys.argv[1:]
 DAEMONS, NODE = "sha256:" + "1" * 64, "sha256:" + "2" * 64
 WARNING = "where Ashlar publishes nothing"
@@ -50,3 +52,17 @@ with tempfile.TemporaryDirectory() as output:
     manifest = chart.with_suffix(".yaml").read_text()
     assert images(manifest) == pinned, images(manifest)
     assert not re.search(r"^kind: Secret|PRIVATE KEY|LS0tLS1CRUdJ|helm.sh/hook", manifest, re.MULTILINE)
+
+# Flux appends a digest to the version. The second version would end a truncated label with a dot.
+for version in "1.2.3+0123456789ab", "1.2.3+" + "a." * 40 + "a":
+    with tempfile.TemporaryDirectory() as output:
+        run("helm", "package", CHART, "--version", version, "--app-version", version, "--destination", output)
+        rendered = render(*Path(output).glob("*.tgz"), "--set=certificates.enabled=false")
+        assert "1.2.3+" not in rendered
+        for document in filter(None, yaml.safe_load_all(rendered)):
+            for value in document["metadata"].get("labels", {}).values():
+                assert re.fullmatch(r"[^\W_]([-\w.]{0,61}[^\W_])?", value), value
+
+steps = yaml.safe_load(Path(".github/workflows/release.yml").read_text())["jobs"]["release"]["steps"]
+(publish,) = (step["env"] for step in steps if "make publish" in step.get("run", ""))
+assert publish["HELM_REGISTRY_CONFIG"] == publish["REGISTRY_AUTH_FILE"], "helm must read skopeo's login"

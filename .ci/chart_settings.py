@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+from pathlib import Path
 from typing import Any
 
 import yaml
@@ -15,9 +16,9 @@ Release = dict[tuple[str, str], Object]
 problems: list[str] = []
 
 
-def render(*settings: str, upgrade: bool = False) -> Release:
+def render(*settings: str, upgrade: bool = False, options: tuple[str, ...] = ()) -> Release:
     """The objects of a release, by kind and name."""
-    command = ["helm", "template", "ashlar", CHART, "--kube-version", VERSION]
+    command = ["helm", "template", "ashlar", CHART, "--kube-version", VERSION, *options]
     command += [f"--set={setting}" for setting in ("certificates.enabled=false", *settings)]
     command += ["--is-upgrade"] if upgrade else []
     text = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
@@ -209,9 +210,51 @@ def check_node_flags() -> None:
     expect("share network", "--share-network=bond1" in arguments("nbd-client", "storage.network=bond1"), True)
 
 
+def check_platforms() -> None:
+    default = render()
+    for file in Path(CHART, "platforms").glob("*.yaml"):
+        release = render(options=(f"--values={file}",))
+        expect(f"objects that {file.name} removes", default.keys() - release.keys(), set())
+        for key in (key for key in default if key[0] == "StorageClass"):
+            expect(f"{key} with {file.name}", release.get(key), default[key])
+
+
+def check_default_class() -> None:
+    release = render("defaultStorageClass=ashlar")
+    key = "storageclass.kubernetes.io/is-default-class"
+    classes = {name: o["metadata"]["annotations"][key] for (kind, name), o in release.items() if kind == "StorageClass"}
+    expect("default classes", classes, {"ashlar": "true", "ashlar-single": "false", "ashlar-scratch": "false"})
+    (claim,) = release["StatefulSet", "ashlar-metadata"]["spec"]["volumeClaimTemplates"]
+    expect("the members' class", claim["spec"].get("storageClassName"), "")
+
+
+def check_io_backend() -> None:
+    mirroring = "mirroring.enabled=true,mirroring.peer=peer.invalid:7430,mirroring.linkSecretName=link"
+    release = render("ioBackend=io-uring", "backups.enabled=true", mirroring)
+    variable = json.dumps({"name": "ASHLAR_IO_BACKEND", "value": "io-uring"})
+    forced = {name for (_, name), o in release.items() if variable in json.dumps(o)}
+    expect("workloads with a forced back end", forced, {"ashlar-storage-default", "ashlar-nbd-client"})
+    expect("objects without seccomp", [key for key, o in release.items() if "Unconfined" in json.dumps(o)], [])
+
+
+def check_overlay_networks() -> None:
+    enabled = "networkPolicies.enabled=true,networkPolicies.nodeCIDRs={10.0.0.0/8},metadata.port=7000"
+    release, cilium = render(enabled), ("CiliumNetworkPolicy", "ashlar-nodes")
+    expect("a policy for an absent Cilium", cilium in release, False)
+    expect("Helm owns the tunnel rules", "ingress" in release["NetworkPolicy", "ashlar-tunnels"]["spec"], False)
+    config = json.loads(release["ConfigMap", "ashlar-operator"]["data"]["config.json"])
+    expect("tunnel ports", config["tunnelPorts"], [7000, 2049])
+    release = render(enabled, "openshift.enabled=true", options=("--api-versions=cilium.io/v2/CiliumNetworkPolicy",))
+    (rule,) = release[cilium]["specs"][0]["ingress"]
+    expect("Cilium's ports", [p["port"] for p in rule["toPorts"][0]["ports"]], ["7000", "2049"])
+    (rule,) = release["NetworkPolicy", "ashlar-host-network"]["spec"]["ingress"]
+    expect("OpenShift's ports", [p["port"] for p in rule["ports"]], [7000, 2049])
+
+
 for check in (
     check_pod_failover, check_shares, check_hooks, check_disks, check_accounts, check_network_policies,
     check_scheduling, check_backups, check_threads, check_memory, check_operator, check_node_flags,
+    check_platforms, check_default_class, check_io_backend, check_overlay_networks,
 ):
     check()
 for problem in problems:

@@ -15,7 +15,7 @@ import yaml
 
 CHART, VERSION, RENDERED = sys.argv[1:]
 GROUPS = {
-    "/api/v1": {"configmaps": "ConfigMap", "secrets": "Secret", "services": "Service"},
+    "/api/v1": {"configmaps": "ConfigMap", "secrets": "Secret", "services": "Service", "persistentvolumeclaims": "PersistentVolumeClaim"},
     "/apis/apps/v1": {"daemonsets": "DaemonSet", "deployments": "Deployment", "statefulsets": "StatefulSet"},
 }
 SCRIPTS = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "ashlar-scripts"}, "data": {"storage.sh": "exit 0\n"}}
@@ -30,6 +30,9 @@ WITHOUT_SHARES = [
     ("storage.dataDir=/data/daemon", "storage.dataDir cannot change"),
     ("metadata.members=5", ""),
     ("metadata.members=5,metadata.initialMembers=5", "initialMembers cannot change"),
+    ("defaultStorageClass=ashlar", ""),
+    ("defaultStorageClass=ashlar,metadata.members=5", "member 4 has no volume yet"),
+    ("metadata.persistence.storageClassName=other", "delete statefulset ashlar-metadata --cascade=orphan"),
     ("fullnameOverride=stone", "fullnameOverride"),
 ]
 WITH_SHARES = [
@@ -60,6 +63,8 @@ class Api(http.server.BaseHTTPRequestHandler):
             code, answer = 200, {"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": group, "resources": resources}
         elif path.endswith("/configmaps/ashlar-scripts"):
             code, answer = 200, SCRIPTS
+        elif plural in {f"data-ashlar-metadata-{member}" for member in (1, 2, 3)}:
+            code, answer = 200, {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": {"volumeName": plural}}
         elif path.endswith("/secrets/ashlar-ca") and ca_labels:
             code, answer = 200, {"apiVersion": "v1", "kind": "Secret", "metadata": {"labels": ca_labels}}
         elif path.endswith("/deployments/ashlar-csi-controller"):
@@ -109,6 +114,9 @@ def main():
         print("WRONG an upgrade deletes the scripts that the pods of an older release run")
         problems += 1
     objects["services"] = []
+    if 'storageClassName: ""' in upgrade(server, "defaultStorageClass=ashlar").stdout:
+        print("WRONG making Ashlar the default changes the members' immutable claim template")
+        problems += 1
     kept = upgrade(server, "certificates.enabled=true").stdout
     for sign in "--trim-interval=", "name: first-certificate":
         if sign not in kept:

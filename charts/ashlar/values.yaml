@@ -3,6 +3,9 @@
 # Prefix of object names. Derived from the release name if empty.
 fullnameOverride: ""
 
+# I/O back end of storage daemons and clients: `io-uring`, `epoll`, or `auto` for io_uring where the node allows it.
+ioBackend: auto
+
 # Log level or tracing filter of all daemons.
 logLevel: info
 # `text`, or `json` for one object per line.
@@ -145,8 +148,8 @@ metadata:
     type: pvc
     # Size of each member's volume.
     size: 4Gi
-    # A class that does not depend on Ashlar. The cluster default if empty. Without a default class, the operator
-    # gives each member a directory below `hostPath.path`.
+    # A class that does not depend on Ashlar. The cluster default if empty. If there is none, or it is Ashlar's,
+    # the operator gives each member a directory below `hostPath.path`.
     storageClassName: ""
     # Members in host directories.
     hostPath:
@@ -408,6 +411,9 @@ csi:
       # Image name and tag.
       image: livenessprobe:v2.19.0
 
+# The entry of `storageClasses` that becomes the cluster's default class.
+defaultStorageClass: ""
+
 # StorageClasses to create. An entry also takes `annotations`, `mountOptions`, `reclaimPolicy` (default Delete) and
 # `volumeBindingMode` (default WaitForFirstConsumer). See docs/reference/storage-class.md.
 storageClasses:
@@ -475,7 +481,7 @@ snapshots:
 
 # The backup worker, which runs scheduled backups and those of VolumeSnapshots. See docs/volumes/kubernetes-backups.md.
 backups:
-  # Deploy the worker. Its pod needs io_uring, and so runs without a seccomp profile.
+  # Deploy the worker.
   enabled: false
   # Secret with the S3 and proxy variables that docs/volumes/backup-restore.md lists, and repository keys. It is
   # mounted at /etc/ashlar/backup for `--key-file`. A PEM ca.crt in it is trusted for S3, in addition to public CAs.
@@ -516,7 +522,7 @@ backups:
 
 # Asynchronous mirroring to and from a second cluster. See docs/volumes/mirroring.md.
 mirroring:
-  # Deploy the mirror worker. Its pod needs io_uring, and so runs without a seccomp profile.
+  # Deploy the mirror worker.
   enabled: false
   # HOST:PORT of the other cluster's mirror Service.
   peer: ""
@@ -648,8 +654,8 @@ priorityClasses:
 networkPolicies:
   # Create the policies.
   enabled: false
-  # Node address ranges, from which storage-daemon and nbd-client connect. Cilium needs `policyCIDRMatchMode: nodes`, or
-  # it cuts all nodes off from the metadata cluster.
+  # Node address ranges, from which storage-daemon and nbd-client connect. Tunnel addresses of common overlay networks
+  # are added automatically. See docs/install/platforms.md.
   nodeCIDRs: []
   # Ports of the DNS pods, not of their Service. OpenShift uses 5353.
   dnsPorts: [53]

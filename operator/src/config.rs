@@ -25,6 +25,8 @@ pub struct Config {
     pub pool: Option<ChartPool>,
     pub host_disk: Option<HostDisk>,
     pub node_certificates: Option<NodeCertificates>,
+    /// The ports that the nodes' tunnel addresses may reach; `None` without network policies.
+    pub tunnel_ports: Option<Vec<u16>>,
 }
 
 #[derive(Deserialize, Debug)]

@@ -6,6 +6,7 @@
 //! | `members` | Volumes and moves of the metadata members |
 //! | `pools`, `volumes`, `reverts` | StoragePools, StorageVolumes with claim events, VolumeReverts |
 //! | `certificates` | The signer of node certificates, the agent that requests them, and the first Secrets |
+//! | `tunnels` | The NetworkPolicy for the nodes' tunnel addresses |
 //! | `release` | The CRDs, and a Helm release whose uninstall was refused |
 //!
 //! Invariants:
@@ -26,6 +27,7 @@ mod resources;
 mod reverts;
 mod scheduling;
 mod status;
+mod tunnels;
 mod volumes;
 
 use std::net::SocketAddr;
@@ -157,6 +159,10 @@ async fn run(api: Client, options: &Run) -> anyhow::Result<()> {
         certificates::signer::run(cx).boxed_local(),
         repeat("place the metadata members", FAST, async || {
             members::round(cx).await
+        })
+        .boxed_local(),
+        repeat("admit the tunnel addresses", SLOW, async || {
+            tunnels::round(cx).await
         })
         .boxed_local(),
         nodes::run(cx).boxed_local(),

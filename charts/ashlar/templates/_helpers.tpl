@@ -10,11 +10,16 @@
 {{- end -}}
 {{- end -}}
 
+{{/* A version as a label value. Flux appends `+DIGEST` to a chart's version. */}}
+{{- define "ashlar.versionLabel" -}}
+{{- replace "+" "_" . | trunc 63 | trimAll "-_." | quote -}}
+{{- end -}}
+
 {{- define "ashlar.labels" -}}
-helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
+helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | include "ashlar.versionLabel" }}
 app.kubernetes.io/name: ashlar
 app.kubernetes.io/instance: {{ .Release.Name }}
-app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
+app.kubernetes.io/version: {{ include "ashlar.versionLabel" .Chart.AppVersion }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end -}}
 
@@ -36,7 +41,7 @@ app.kubernetes.io/component: {{ index . 1 }}
 {{- if $digest -}}
 {{ $root.Values.image.registry }}/{{ $image.repository }}@{{ $digest }}
 {{- else -}}
-{{ $root.Values.image.registry }}/{{ $image.repository }}:{{ $image.tag | default $root.Chart.AppVersion }}
+{{ $root.Values.image.registry }}/{{ $image.repository }}:{{ $image.tag | default (replace "+" "_" $root.Chart.AppVersion) }}
 {{- end -}}
 {{- end -}}
 
@@ -213,6 +218,12 @@ seLinuxOptions:
 - name: ASHLAR_INSECURE
   value: "1"
 {{- end }}
+{{- end -}}
+
+{{/* For privileged containers only: the default seccomp profile of the others may deny io_uring. */}}
+{{- define "ashlar.env.ioBackend" -}}
+- name: ASHLAR_IO_BACKEND
+  value: {{ .Values.ioBackend | default "auto" }}
 {{- end -}}
 
 {{/* For containers that open encrypted volumes: where the pod's token for Vault may go. */}}

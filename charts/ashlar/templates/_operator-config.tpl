@@ -13,6 +13,9 @@ members:
 guardPod:
   {{- include "ashlar.guardPod" . | nindent 2 }}
 {{- end }}
+{{- if .Values.networkPolicies.enabled }}
+tunnelPorts: {{ include "ashlar.hostFacingPorts" . }}
+{{- end }}
 revertJob:
   {{- include "ashlar.revertJob" . | nindent 2 }}
 {{- with .Values.backups.repository }}
@@ -125,8 +128,7 @@ spec:
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: [/usr/local/bin/ashlar]
           terminationMessagePolicy: FallbackToLogsOnError
-          {{- /* Volume I/O needs io_uring, which the default seccomp profile blocks. */}}
-          {{- include "ashlar.restricted" . | replace "RuntimeDefault" "Unconfined" | nindent 10 }}
+          {{- include "ashlar.restricted" . | nindent 10 }}
           env:
             {{- include "ashlar.env.metadata" . | nindent 12 }}
             {{- include "ashlar.env.repository" $b | nindent 12 }}

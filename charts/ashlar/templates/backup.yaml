@@ -85,8 +85,7 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
             {{- end }}
-          {{- /* Volume I/O needs io_uring, which the default seccomp profile blocks. */}}
-          {{- include "ashlar.restricted" $ | replace "RuntimeDefault" "Unconfined" | nindent 10 }}
+          {{- include "ashlar.restricted" $ | nindent 10 }}
           env:
             {{- include "ashlar.env.metadata" $ | nindent 12 }}
             {{- with $b.repository }}

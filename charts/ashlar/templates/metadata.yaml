@@ -225,7 +225,7 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         # Bound to the PersistentVolumes of this chart, which tie each member to its node.
-        storageClassName: ""
+        storageClassName: {{ include "ashlar.memberClass" . }}
         resources:
           requests:
             storage: {{ $m.persistence.size }}
@@ -235,8 +235,9 @@ spec:
         name: data
       spec:
         accessModes: [ReadWriteOnce]
-        {{- with $m.persistence.storageClassName }}
-        storageClassName: {{ . }}
+        {{- $class := include "ashlar.memberClass" . }}
+        {{- if ne $class "null" }}
+        storageClassName: {{ $class }}
         {{- end }}
         resources:
           requests:

@@ -39,7 +39,8 @@ spec:
       # Older kernels show their NBD netlink family to the first network namespace only.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
-      # ublk on Linux 6.16 and 6.17 compares the pid that its server states with the host's.
+      # ublk on Linux 6.16 and 6.17 compares the pid that its server states with the host's. The node's PID namespace
+      # also shows whether the node is a container.
       hostPID: true
       terminationGracePeriodSeconds: 30
       {{- include "ashlar.scheduling" $n | nindent 6 }}
@@ -56,12 +57,14 @@ spec:
             readOnlyRootFilesystem: true
           resources:
             requests: { cpu: 10m, memory: 32Mi }
-          {{- if $modules }}
           volumeMounts:
+            - name: dev
+              mountPath: /dev
+            {{- if $modules }}
             - name: modules
               mountPath: /lib/modules
               readOnly: true
-          {{- end }}
+            {{- end }}
         {{- include "ashlar.certificateAgent" (list . "node" "first-certificate") | nindent 8 }}
       containers:
         - name: nbd-client
@@ -95,6 +98,7 @@ spec:
           env:
             {{- include "ashlar.env.pod" . | nindent 12 }}
             {{- include "ashlar.env.metadata" . | nindent 12 }}
+            {{- include "ashlar.env.ioBackend" . | nindent 12 }}
             - name: ASHLAR_NBD_SOCKET
               value: {{ $n.runDir }}/nbd.sock
           startupProbe:

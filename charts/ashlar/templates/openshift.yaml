@@ -1,6 +1,6 @@
 {{- if (.Values.openshift).enabled }}
 {{- $name := include "ashlar.fullname" . }}
-# The pods need the host's network or paths, io_uring, or a fixed user.
+# The pods need the host's network or paths, or a fixed user.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

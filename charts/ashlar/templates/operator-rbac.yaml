@@ -80,6 +80,12 @@ rules:
     resources: [configmaps]
     resourceNames: [{{ $name }}-operator]
     verbs: [get]
+  {{- if .Values.networkPolicies.enabled }}
+  - apiGroups: [networking.k8s.io]
+    resources: [networkpolicies]
+    resourceNames: [{{ $name }}-tunnels]
+    verbs: [get, patch]
+  {{- end }}
   # Helm's record of the release, after a refused uninstall. Its name changes with each revision.
   - apiGroups: [""]
     resources: [secrets]

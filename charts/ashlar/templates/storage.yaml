@@ -91,6 +91,7 @@ spec:
           env:
             - name: ASHLAR_LOG
               value: {{ $.Values.logLevel | quote }}
+            {{- include "ashlar.env.ioBackend" $ | nindent 12 }}
           resources:
             requests: { cpu: 10m, memory: 32Mi }
           volumeMounts: &storageMounts
@@ -153,6 +154,7 @@ spec:
             {{- include "ashlar.env.pod" $ | nindent 12 }}
             {{- include "ashlar.env.zone" $ | nindent 12 }}
             {{- include "ashlar.env.metadata" $ | nindent 12 }}
+            {{- include "ashlar.env.ioBackend" $ | nindent 12 }}
           livenessProbe:
             # Kubernetes has no certificate to ask over gRPC.
             {{- if $.Values.metrics.enabled }}

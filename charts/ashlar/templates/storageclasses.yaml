@@ -7,7 +7,7 @@ metadata:
   labels:
     {{- include "ashlar.labels" $ | nindent 4 }}
   annotations:
-    storageclass.kubernetes.io/is-default-class: {{ .default | default false | quote }}
+    storageclass.kubernetes.io/is-default-class: {{ eq .name (include "ashlar.defaultClass" $) | quote }}
     {{- with .annotations }}
     {{- toYaml . | nindent 4 }}
     {{- end }}

@@ -71,13 +71,16 @@
 {{- end }}
 {{- $defaults := 0 }}
 {{- range .Values.storageClasses }}
-{{- if and (eq $p.type "pvc") (or (eq $p.storageClassName .name) (and .default (not $p.storageClassName))) }}
-{{- fail (printf "metadata cannot be stored on the Ashlar class %s. Set another class in metadata.persistence.storageClassName, or use type hostPath" .name) }}
+{{- if and (eq $p.type "pvc") (eq $p.storageClassName .name) }}
+{{- fail (printf "metadata cannot be stored on the Ashlar class %s. Set another class in metadata.persistence.storageClassName, or leave it empty" .name) }}
 {{- end }}
-{{- if .default }}{{ $defaults = add1 $defaults }}{{ end }}
+{{- if or .default (eq .name ($.Values.defaultStorageClass | default "")) }}{{ $defaults = add1 $defaults }}{{ end }}
 {{- end }}
 {{- if gt (int $defaults) 1 }}
 {{- fail "storageClasses: only one class can be the default" }}
+{{- end }}
+{{- if and .Values.defaultStorageClass (ne .Values.defaultStorageClass (include "ashlar.defaultClass" .)) }}
+{{- fail (printf "defaultStorageClass: storageClasses has no entry named %s" .Values.defaultStorageClass) }}
 {{- end }}
 {{- range list "serviceMonitor" "prometheusRule" "dashboard" }}
 {{- if and (index $.Values.metrics . "enabled") (not $.Values.metrics.enabled) }}
