@@ -4,10 +4,12 @@
 //! - Keys are never logged or stored. A repository holds only the salt, the KDF parameters and the
 //!   key id.
 //! - KDF parameters are untrusted, and are bounded before allocation.
+//! - A process stretches one passphrase at a time.
 
 use std::fmt;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::sync::{Mutex, PoisonError};
 
 use ashlar_platform::input::file;
 
@@ -24,6 +26,9 @@ const PASSES_MAX: u32 = 32;
 /// Argon2id's parameters of a new repository: 64 MiB, 3 passes, one lane.
 const MEMORY_KIB: u32 = 64 * 1024;
 const PASSES: u32 = 3;
+
+/// Held while Argon2id has its memory, and never during I/O.
+static STRETCHING: Mutex<()> = Mutex::new(());
 
 /// What a key file holds.
 #[derive(Clone)]
@@ -237,6 +242,7 @@ fn master(spec: &KeySpec, secret: &Secret) -> Result<[u8; 32]> {
                 parameters,
             );
             let mut master = [0; 32];
+            let _turn = STRETCHING.lock().unwrap_or_else(PoisonError::into_inner);
             argon
                 .hash_password_into(words, &salt, &mut master)
                 .map_err(|e| mismatch(&format!("Argon2id failed: {e}")))?;
@@ -249,6 +255,22 @@ fn master(spec: &KeySpec, secret: &Secret) -> Result<[u8; 32]> {
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_passphrase_waits_for_another_derivation() {
+        let turn = STRETCHING.lock().unwrap();
+        let (mut spec, _) = Keys::create(&Secret::Raw([1; 32])).unwrap();
+        (spec.memory_kib, spec.passes) = (8, 1);
+        let (sender, done) = std::sync::mpsc::channel();
+        let words = Secret::Passphrase(b"correct horse".to_vec());
+        std::thread::spawn(move || sender.send(master(&spec, &words).is_ok()));
+        assert!(
+            done.recv_timeout(std::time::Duration::from_millis(200))
+                .is_err()
+        );
+        drop(turn);
+        assert!(done.recv().unwrap());
+    }
 
     #[test]
     fn key_files_are_bytes_digits_or_words() {

@@ -4,16 +4,18 @@
 //! input; "the key does not fit" is an answer, everything else that fails is an error with what it printed.
 
 use std::path::Path;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use super::header::{Header, Token};
+use super::kdf_queue::KdfQueue;
 use super::secret::Secret;
 use crate::error::{Error, Result};
 use crate::mounter::{Finished, run_with};
 
 const PROGRAM: &str = "cryptsetup";
 /// Only ends a hang. A call may derive two argon2id keys on an overloaded node, or queue behind the
-/// unlocks of all other volumes ([`ONE_AT_A_TIME`]).
+/// unlocks of all other volumes ([`QUEUE`]).
 const LIMIT: Duration = Duration::from_secs(300);
 /// Where the data of a volume begin.
 pub const HEADER_BYTES: u64 = crate::params::storage_class::LUKS_HEADER_BYTES;
@@ -41,7 +43,10 @@ impl Kdf {
     }
 }
 
-/// Many pods may start at once on a node: their volumes' passphrases are tried one after the other, so that 64 MiB are all it takes.
+/// Many pods may start at once on a node, and each derivation takes 64 MiB. The directory is that of
+/// cryptsetup's own locks.
+static QUEUE: LazyLock<KdfQueue> = LazyLock::new(|| KdfQueue::new("/run/cryptsetup".into()));
+/// Also waits for the unlocks of programs that do not use [`QUEUE`].
 const ONE_AT_A_TIME: &str = "--serialize-memory-hard-pbkdf";
 
 /// What it says with its exit code.
@@ -53,8 +58,24 @@ async fn call(arguments: &[&str], input: Option<&[u8]>) -> Result<Finished> {
     Ok(run_with(PROGRAM, arguments, input, LIMIT).await?)
 }
 
+/// Every call with a key comes here. `kdf` is the costliest derivation that it may run: calls that
+/// try any slot must assume a passphrase.
+async fn derive(arguments: &[&str], key: &Secret, kdf: Kdf) -> Result<Finished> {
+    match kdf {
+        Kdf::Cheap => call(arguments, Some(key.bytes())).await,
+        Kdf::Costly => {
+            QUEUE
+                .run(PROGRAM, arguments, Some(key.bytes()), LIMIT)
+                .await
+        }
+    }
+}
+
 async fn must(arguments: &[&str], input: Option<&[u8]>) -> Result<Finished> {
-    let finished = call(arguments, input).await?;
+    succeeded(call(arguments, input).await?)
+}
+
+fn succeeded(finished: Finished) -> Result<Finished> {
     match finished.code {
         Some(0) => Ok(finished),
         _ => Err(finished.failure(PROGRAM).into()),
@@ -91,7 +112,7 @@ pub(super) async fn format(device: &Path, slot: u32, key: &Secret, kdf: Kdf) -> 
     ];
     arguments.extend(kdf.arguments());
     arguments.push(&device);
-    must(&arguments, Some(key.bytes())).await?;
+    succeeded(derive(&arguments, key, kdf).await?)?;
     Ok(())
 }
 
@@ -116,7 +137,7 @@ pub(super) async fn fits(device: &Path, slot: u32, key: &Secret) -> Result<bool>
         "--key-file=-",
         &device,
     ];
-    fitted(&call(&arguments, Some(key.bytes())).await?)
+    fitted(&derive(&arguments, key, Kdf::Costly).await?)
 }
 
 /// Makes the mapper; false: the key does not open the slot.
@@ -124,6 +145,7 @@ pub(super) async fn open(
     device: &Path,
     slot: u32,
     key: &Secret,
+    kdf: Kdf,
     activation: &super::Activation,
 ) -> Result<bool> {
     let (device, slot) = (device.to_string_lossy(), slot.to_string());
@@ -144,7 +166,7 @@ pub(super) async fn open(
         arguments.push("--allow-discards");
     }
     arguments.extend([&*device, &activation.name]);
-    fitted(&call(&arguments, Some(key.bytes())).await?)
+    fitted(&derive(&arguments, key, kdf).await?)
 }
 
 /// Makes a mapper as large as its device.
@@ -199,7 +221,7 @@ pub(super) async fn add_slot(
     arguments.extend(kdf.arguments());
     // The new key follows the old one on its standard input.
     arguments.extend([&*device, "-"]);
-    must(&arguments, Some(old.and(new).bytes())).await?;
+    succeeded(derive(&arguments, &old.and(new), Kdf::Costly).await?)?;
     Ok(())
 }
 
@@ -214,7 +236,7 @@ pub(super) async fn remove_slot(device: &Path, slot: u32, remaining: &Secret) ->
         &device,
         &slot,
     ];
-    must(&arguments, Some(remaining.bytes())).await?;
+    succeeded(derive(&arguments, remaining, Kdf::Costly).await?)?;
     Ok(())
 }
 

@@ -51,6 +51,8 @@ impl Token {
 pub struct Header {
     /// Numbers of the key slots.
     pub(super) slots: BTreeSet<u32>,
+    /// The slots with a memory-hard key derivation.
+    pub(super) costly_slots: BTreeSet<u32>,
     /// Our tokens.
     pub(super) tokens: BTreeMap<u32, Token>,
     /// Numbers of all tokens.
@@ -124,7 +126,9 @@ impl Header {
             let token: Token = serde_json::from_value(token).ok()?;
             (token.r#type == TOKEN_TYPE).then_some((id, token))
         };
+        let costly = json.keyslots.iter().filter(|(_, slot)| slot.kdf.memory > 0);
         Ok(Self {
+            costly_slots: costly.map(|(number, _)| *number).collect(),
             slots: json.keyslots.into_keys().collect(),
             tokens: json.tokens.into_iter().filter_map(ours).collect(),
             token_ids,

@@ -12,6 +12,7 @@
 
 mod cryptsetup;
 mod header;
+mod kdf_queue;
 mod keys;
 pub mod mapper;
 mod renewal;

@@ -161,3 +161,43 @@ async fn a_recovery_key_of_other_hands_survives_a_rotation() {
         .unwrap();
     assert!(cryptsetup::fits(&device, 5, &recovery).await.unwrap());
 }
+
+/// The processes that have a key for a device in `directory`, and are using the CPU.
+fn deriving(directory: &Path) -> usize {
+    let processes = std::fs::read_dir("/proc").unwrap().flatten();
+    let read =
+        |process: &Path, name| std::fs::read_to_string(process.join(name)).unwrap_or_default();
+    let ours = processes.map(|entry| entry.path()).filter(|process| {
+        let line = read(process, "cmdline");
+        line.contains("--key-file")
+            && line.contains(directory.to_str().unwrap())
+            && read(process, "status").contains("(running)")
+    });
+    ours.count()
+}
+
+#[tokio::test]
+async fn concurrent_formats_and_rotations_derive_one_key_at_a_time() {
+    let Some((directory, first)) = device(&[A]).await else {
+        return;
+    };
+    let life = async |name: &str| {
+        let path = first.with_file_name(name);
+        std::fs::File::create(&path)
+            .unwrap()
+            .set_len(8 << 20)
+            .unwrap();
+        format(&path, &keys(&[PEOPLE])).await.unwrap();
+        let next = keys(&[
+            ("passphrase", "another long one"),
+            ("previousPassphrase", PEOPLE.1),
+        ]);
+        assert_eq!(rotate(&path, &next).await.unwrap(), Rotated::Changed);
+    };
+    let mut lives = Box::pin(async { tokio::join!(life("a"), life("b")) });
+    let (pause, mut most) = (std::time::Duration::from_millis(50), 0);
+    while tokio::time::timeout(pause, &mut lives).await.is_err() {
+        most = most.max(deriving(directory.path()));
+    }
+    assert_eq!(most, 1);
+}

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use super::cryptsetup;
+use super::cryptsetup::{self, Kdf};
 use super::header::Header;
 use super::keys::{Keys, Lock};
 use super::secret::Secret;
@@ -47,7 +47,11 @@ pub(super) async fn unlock(
     for attempt in attempts {
         let fits = match activation {
             Some(activation) => {
-                cryptsetup::open(device, attempt.slot, &attempt.secret, activation).await?
+                let kdf = match header.costly_slots.contains(&attempt.slot) {
+                    true => Kdf::Costly,
+                    false => Kdf::Cheap,
+                };
+                cryptsetup::open(device, attempt.slot, &attempt.secret, kdf, activation).await?
             }
             None => cryptsetup::fits(device, attempt.slot, &attempt.secret).await?,
         };
