@@ -87,6 +87,14 @@ impl Host {
     /// If an address is malformed, or there is no thread or reactor to be had.
     pub fn start(config: HostConfig) -> Result<(Self, HostThreads), HostError> {
         let members = Members::new(&config.metadata, config.tls.clone())?;
+        Self::start_with(members, config)
+    }
+
+    /// As [`Self::start`], with an existing metadata client.
+    pub(crate) fn start_with(
+        members: Members,
+        config: HostConfig,
+    ) -> Result<(Self, HostThreads), HostError> {
         let (control, inbox) = mpsc::channel(CONTROL_MAX);
         // New with each process, and nowhere but in its memory.
         let signer = Arc::new(Signer::from_seed(&random::bytes()));
@@ -144,17 +152,21 @@ impl Host {
             connections: 0,
         });
         let returns = Arc::<OnceLock<CloseHook>>::default();
+        let (placed, worker) = oneshot::channel();
         let open = Open {
             index,
             spec,
             status,
             returns: returns.clone(),
+            placed,
         };
         // If the control task is gone the status ends with it, and says so.
         let _ = self.opens.send(Box::new(open)).await;
+        // A volume without a worker has ended, and every worker ignores its index.
+        let worker = worker.await.unwrap_or(0);
         HostedVolume {
             index,
-            worker: self.senders[index % self.senders.len()].clone(),
+            worker: self.senders[worker].clone(),
             returns,
             status: watcher,
         }

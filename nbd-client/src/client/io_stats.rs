@@ -40,20 +40,30 @@ impl Drop for Reporting {
 
 /// Begins to report a host's volumes; `client` is who holds them.
 pub fn report(host: &Host, client: ClientId) -> Reporting {
-    Reporting(tokio::spawn(run(host.clone(), client)))
+    report_except(host, client, BTreeSet::new())
+}
+
+/// Omits the snapshots with these indexes, whose reports would replace those of their volumes.
+pub(crate) fn report_except(
+    host: &Host,
+    client: ClientId,
+    snapshots: BTreeSet<usize>,
+) -> Reporting {
+    Reporting(tokio::spawn(run(host.clone(), client, snapshots)))
 }
 
 /// What was told last, by the place of a volume in the process: a volume that is opened again begins anew.
 #[derive(Default)]
 struct Baseline(BTreeMap<usize, VolumeStats>);
 
-async fn run(host: Host, client: ClientId) {
+async fn run(host: Host, client: ClientId, snapshots: BTreeSet<usize>) {
     let (mut told, mut since) = (Baseline::default(), Instant::now());
     let mut pause = INTERVAL_DEFAULT;
     loop {
         tokio::time::sleep(pause).await;
         let now = Instant::now();
-        let volumes = host.stats(false).await.volumes;
+        let mut volumes = host.stats(false).await.volumes;
+        volumes.retain(|volume| !snapshots.contains(&volume.index));
         let request = pb::ReportActivityRequest {
             client_id: client.to_vec(),
             period_ms: u32::try_from((now - since).as_millis()).unwrap_or(u32::MAX),

@@ -1,7 +1,9 @@
 //! `nbd-client serve`: exports a fixed list of volumes until shutdown, or until all have stopped.
 
+mod conflicts;
 mod stats_socket;
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -50,7 +52,7 @@ pub struct ServeConfig {
     pub trust_suspects: bool,
     /// Use the volumes together with other clients that do the same, and where those reach this one.
     pub share: Option<SocketAddr>,
-    /// Reactor threads.
+    /// Reactor threads. More are started if one volume has more exports, counting its snapshots.
     pub threads: usize,
     /// Name of the storage daemon's node that this process runs on, for local reads.
     pub node: Option<String>,
@@ -91,7 +93,7 @@ pub enum ServeError {
         /// The refusal; its message is part of this error's text, so it is no source.
         status: Box<Status>,
     },
-    /// Metadata's answer makes no sense.
+    /// Metadata's answer makes no sense, or the exports conflict.
     #[error("{0}")]
     Malformed(String),
     /// The statistics socket cannot be listened on.
@@ -115,18 +117,26 @@ pub async fn serve(
 ) -> Result<Outcome, ServeError> {
     tokio::pin!(shutdown);
     let client = config.client;
-    let (host, mut threads) = Host::start(HostConfig {
-        metadata: config.metadata.clone(),
-        tls: config.tls.clone(),
-        client,
-        threads: config.threads.clamp(1, config.volumes.len().max(1)),
-        local_sockets: config.local_sockets.clone(),
-        close_timeout: config.close_timeout,
-    })?;
+    let members = Members::new(&config.metadata, config.tls.clone()).map_err(HostError::from)?;
+    let specs = tokio::select! {
+        specs = find_volumes(&config, &members) => specs?,
+        () = &mut shutdown => return Ok(Outcome::Closed),
+    };
+    let workers_min = conflicts::workers_needed(&specs).map_err(ServeError::Malformed)?;
+    let (host, mut threads) = Host::start_with(
+        members,
+        HostConfig {
+            metadata: config.metadata.clone(),
+            tls: config.tls.clone(),
+            client,
+            threads: config.threads.min(specs.len()).max(workers_min),
+            local_sockets: config.local_sockets.clone(),
+            close_timeout: config.close_timeout,
+        },
+    )?;
     if let Some(observer) = &config.observer {
         crate::metrics::observe(observer, &host);
     }
-    let _reporting = io_stats::report(&host, client);
     let _stats = match &config.stats_socket {
         Some(path) => Some(StatsSocket::open(path, host.clone()).map_err(|source| {
             ServeError::StatsSocket {
@@ -136,14 +146,14 @@ pub async fn serve(
         })?),
         None => None,
     };
-    let specs = tokio::select! {
-        specs = find_volumes(&config, host.members()) => specs?,
-        () = &mut shutdown => return Ok(Outcome::Closed),
-    };
-    let mut volumes = Vec::with_capacity(specs.len());
+    let (mut volumes, mut snapshots) = (Vec::with_capacity(specs.len()), BTreeSet::new());
     for spec in specs {
-        volumes.push((spec.name.clone(), host.open(spec).await));
+        let (name, snapshot) = (spec.name.clone(), spec.snapshot);
+        let hosted = host.open(spec).await;
+        snapshots.extend(snapshot.map(|_| hosted.index()));
+        volumes.push((name, hosted));
     }
+    let _reporting = io_stats::report_except(&host, client, snapshots);
     if let Some(observer) = &config.observer {
         let all: Vec<HostedVolume> = volumes.iter().map(|(_, v)| v.clone()).collect();
         observer.ready_when(move || {

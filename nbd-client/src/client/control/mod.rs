@@ -43,6 +43,8 @@ pub(super) struct Open {
     pub status: watch::Sender<VolumeStatus>,
     /// See [`Volume::returns`].
     pub returns: Arc<OnceLock<CloseHook>>,
+    /// Receives the number of the volume's worker, once the volume is in its inbox.
+    pub placed: oneshot::Sender<usize>,
 }
 
 /// A volume that is being served.
@@ -116,6 +118,7 @@ impl Control {
             spec,
             status,
             returns,
+            placed,
         } = open;
         let used = |n: u16| self.served.values().any(|s| s.session_number == n);
         let numbers = (0..SESSION_NUMBERS).map(|n| ((index + n) % SESSION_NUMBERS) as u16);
@@ -170,26 +173,36 @@ impl Control {
             tasks: JoinSet::new(),
             watching: false,
         };
-        let worker = served.volume.worker.clone();
+        let sender = served.volume.worker.clone();
         self.served.insert(index, served);
-        if !worker.send(ToWorker::Add(Box::new(setup))).await
+        if !sender.send(ToWorker::Add(Box::new(setup))).await
             && let Some(served) = self.served.remove(&index)
         {
             end(&served, Ended::Failed(BROKEN.into()));
+        }
+        if placed.send(worker).is_err() {
+            // The open was cancelled, so no handle exists that could close the volume.
+            sender.send(ToWorker::Close { index }).await;
         }
     }
 
     /// The worker with the fewest volumes. A volume that is open already goes to the same worker,
     /// which refuses it: two sessions must not share one client id.
+    ///
+    /// A volume and each of its snapshots need different workers, because a disk link tells replies
+    /// and tickets apart by volume id.
     fn worker_for(&self, spec: &OpenSpec) -> usize {
         let wanted = (spec.volume, spec.snapshot.map(|s| s.id));
         let same = self
             .served
             .values()
             .find(|s| (s.volume.id, s.volume.snapshot) == wanted);
-        let volumes = |worker: &usize| self.served.values().filter(|s| s.worker == *worker).count();
+        let load = |worker: &usize| {
+            let own = self.served.values().filter(|s| s.worker == *worker);
+            (own.clone().any(|s| s.volume.id == spec.volume), own.count())
+        };
         same.map(|s| s.worker)
-            .or_else(|| (0..self.senders.len()).min_by_key(volumes))
+            .or_else(|| (0..self.senders.len()).min_by_key(load))
             .unwrap_or(0)
     }
 
@@ -396,6 +409,7 @@ mod tests {
     use super::super::messages::Endpoint;
     use super::*;
     use crate::client::worker::handle::{WorkerConfig, spawn_worker};
+    use crate::client::{Host, HostConfig};
 
     /// Begins to open a volume, which never comes to it: no metadata answer.
     async fn open(opens: &mpsc::Sender<Box<Open>>, index: usize) -> watch::Receiver<VolumeStatus> {
@@ -407,16 +421,37 @@ mod tests {
             connections: 0,
         });
         let id = VolumeId([index as u8 + 1; 16]);
+        let (placed, worker) = oneshot::channel();
         let open = Open {
             index,
+            placed,
             spec: OpenSpec::new(id, format!("v{index}"), Endpoint::Given),
             status,
             returns: Arc::default(),
         };
         assert!(opens.send(Box::new(open)).await.is_ok());
-        // There is room again when it was taken.
-        drop(opens.reserve().await.unwrap());
+        worker.await.unwrap();
         watcher
+    }
+
+    #[tokio::test]
+    async fn a_handle_reaches_its_volume_after_others_have_ended() {
+        let config = HostConfig {
+            metadata: vec!["127.0.0.1:9".into()],
+            tls: None,
+            client: ClientId::generate(),
+            threads: 2,
+            local_sockets: None,
+            close_timeout: Duration::from_secs(1),
+        };
+        let (host, _threads) = Host::start(config).unwrap();
+        for _ in 0..3 {
+            let spec = OpenSpec::new(VolumeId::generate(), "v".into(), Endpoint::Given);
+            let hosted = host.open(spec).await;
+            hosted.abandon().await;
+            let ended = tokio::time::timeout(Duration::from_secs(60), hosted.ended());
+            assert!(ended.await.is_ok(), "the request went to another worker");
+        }
     }
 
     #[tokio::test]

@@ -1,6 +1,7 @@
 //! Snapshots and clones.
 
 mod clones;
+mod exports;
 mod groups;
 mod online;
 mod reads;
