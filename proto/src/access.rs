@@ -247,6 +247,7 @@ pub const PROCEDURES: &[Procedure] = &[
     reads("ashlar.metadata.v1.Metadata/ListDepartures", ADMINS),
     reads("ashlar.metadata.v1.Metadata/ReportPods", ADMINS),
     reads("ashlar.metadata.v1.Metadata/PollFreezes", USERS),
+    reads("ashlar.metadata.v1.BackupKeyRecord/Merge", MEMBERS),
     reads("ashlar.raft.v1.Raft/AppendEntries", MEMBERS),
     reads("ashlar.raft.v1.Raft/Vote", MEMBERS),
     reads("ashlar.raft.v1.Raft/TransferLeader", MEMBERS),

@@ -1,4 +1,4 @@
-//! The backup worker, which executes runs for the metadata leader (rules J1 to J11).
+//! The backup worker, which executes runs for the metadata leader (rules J1 to J13).
 //!
 //! Invariants:
 //! - Every poll reports every run that the worker holds, with its result once it has one. A run is
@@ -6,6 +6,7 @@
 //! - Runs execute on their own threads, so nothing that they do can delay a poll (J5).
 //! - Runs continue while the metadata cluster is unreachable (J4, J7).
 
+mod destination;
 mod request;
 mod scheduled;
 mod task;
@@ -15,12 +16,12 @@ use std::time::{Duration, Instant};
 
 use ashlar_platform::grpc::{self, FailoverClient, RetryLimit, RetryPolicy};
 use ashlar_proto::access::Role;
-use ashlar_proto::backup_request::DEFAULT_REPOSITORY;
 use ashlar_proto::rpc::metadata as pb;
 use tonic::{Code, Status};
 
+use self::destination::Destination;
 use self::task::{Found, Task};
-use crate::failure::{Failure, FailureKind, Result};
+use crate::failure::Result;
 use crate::{Cluster, Location};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -144,6 +145,11 @@ impl Worker {
             worker: self.config.name.clone(),
             kind: self.kind().into(),
             capacity,
+            keys: Some(pb::DefaultBackupKeys {
+                schedules: self.config.default_key_file.is_some(),
+                default_repository: (self.config.default_repository.as_ref())
+                    .is_some_and(|location| location.key_file.is_some()),
+            }),
         };
         Cluster::new(self.client.clone(), POLL_POLICY)
             .call("poll for backup runs", request, async |mut c, q| {
@@ -160,37 +166,26 @@ impl Worker {
         }
     }
 
-    fn location(&self, job: &pb::BackupJob) -> Result<Location> {
-        if job.request.is_some() || job.repository_url == DEFAULT_REPOSITORY {
-            return self.config.default_repository.clone().ok_or_else(|| {
-                Failure::new(
-                    FailureKind::Usage,
-                    "the backup worker has no default repository",
-                )
-                .hint("set the chart's backups.repository, or the worker's --repository")
-            });
-        }
-        let key_file = (!job.key_file.is_empty()).then(|| PathBuf::from(&job.key_file));
-        Ok(Location {
-            url: job.repository_url.clone(),
-            key_file: key_file.or_else(|| self.config.default_key_file.clone()),
-        })
-    }
-
     fn apply(&mut self, response: pb::PollBackupRunsResponse) {
         self.runs.retain(|(id, _)| !response.released.contains(id));
         for job in response.assigned {
             let id = job.id.clone().unwrap_or_default();
             let cluster = Cluster::new(self.client.clone(), RUN_POLICY);
-            let (location, period) = (self.location(&job), self.verify_period);
+            let (destination, period) = (Destination::of(&job, &self.config), self.verify_period);
             let limit = VOLUME_TIMEOUT * job.volume_ids.len().max(1) as u32;
             let task = Task::spawn(job.schedule.clone(), limit, move || async move {
+                let opened = async { destination?.open(&job).await };
+                let repository = match opened.await {
+                    Ok(Some(repository)) => repository,
+                    Ok(None) => return Ok(Found::default()),
+                    Err(failure) => return Ok(Found::declined(failure)),
+                };
                 match job.request.clone() {
                     Some(request) => Ok(Found {
-                        backups: request::execute(&cluster, &location?, request).await?,
+                        backups: request::execute(&cluster, repository, request).await?,
                         ..Found::default()
                     }),
-                    None => scheduled::execute(&cluster, &location?, &job, period).await,
+                    None => scheduled::execute(&cluster, repository, &job, period).await,
                 }
             });
             self.runs.push((id, task));

@@ -9,30 +9,17 @@ use uuid::Uuid;
 use crate::create::{Backup, Options, Subject};
 use crate::failure::{Failure, FailureKind as Kind, Result};
 use crate::repository::writer;
-use crate::{BackupError, Cluster, Location, Manifest, Repository, Silent, restore, retention};
+use crate::{BackupError, Cluster, Manifest, Repository, Silent, restore, retention};
 
 const LISTED_MAX: usize = 500;
 
 pub(super) async fn execute(
     cluster: &Cluster,
-    location: &Location,
+    repository: Repository,
     request: pb::BackupRequest,
 ) -> Result<Vec<pb::BackupInfo>> {
     let id = Uuid::from_slice(&request.id).unwrap_or_default();
-    let action = request.action();
-    let repository = match action {
-        BackupAction::Create => location.open_or_create().await,
-        _ => location.open().await,
-    };
-    let repository = match repository {
-        Err(BackupError::NoRepository(_))
-            if !matches!(action, BackupAction::Create | BackupAction::Restore) =>
-        {
-            return Ok(Vec::new());
-        }
-        opened => opened?,
-    };
-    let backups = match action {
+    let backups = match request.action() {
         BackupAction::Create => create(cluster, &repository, id).await?,
         BackupAction::Find => Vec::from_iter(find(&repository, id).await?.pop()),
         BackupAction::Restore => {

@@ -15,21 +15,17 @@ use crate::failure::{Failure, FailureKind as Kind, Result};
 use crate::repository::manifest::parse_object_name;
 use crate::repository::{now_unix_ms, writer};
 use crate::verify::{Report, Share, mark_suspects, verify_share};
-use crate::{Cluster, Location, Progress, Repository, Silent};
+use crate::{Cluster, Progress, Repository, Silent};
 
 /// Backups that a status names.
 const NAMED_MAX: usize = 5;
 
 pub(super) async fn execute(
     cluster: &Cluster,
-    location: &Location,
+    repository: Repository,
     job: &pb::BackupJob,
     period: Duration,
 ) -> Result<Found> {
-    let repository = match job.create_repository {
-        true => location.open_or_create().await?,
-        false => location.open().await?,
-    };
     let run = Run {
         cluster,
         repository,

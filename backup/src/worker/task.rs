@@ -30,6 +30,18 @@ pub(super) struct Found {
     pub verification: Option<BackupVerification>,
     /// Set if the run failed all the same.
     pub failure: Option<Failure>,
+    /// The run did not start, and another worker may take it (J12).
+    pub is_declined: bool,
+}
+
+impl Found {
+    pub fn declined(failure: Failure) -> Self {
+        Self {
+            failure: Some(failure),
+            is_declined: true,
+            ..Self::default()
+        }
+    }
 }
 
 fn describe(failure: Failure) -> String {
@@ -93,6 +105,7 @@ impl Task {
                         Some(failure) => self.finish(Outcome::Failed, describe(failure)),
                     };
                     (result.backups, result.verification) = (found.backups, found.verification);
+                    result.declined = found.is_declined;
                 }
                 Err(message) => _ = self.finish(Outcome::Failed, message),
             }
@@ -142,6 +155,7 @@ impl Task {
             message,
             backups: Vec::new(),
             verification: None,
+            declined: false,
         })
     }
 }

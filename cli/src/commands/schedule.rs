@@ -74,7 +74,8 @@ pub struct CreateArgs {
     #[arg(long, value_name = "URL")]
     backup_to: Option<String>,
     /// Path of the repository's key file on the backup workers; without one the
-    /// backups are not encrypted [env: ASHLAR_BACKUP_KEY_FILE]
+    /// backups are not encrypted, unless a worker has its own --key-file
+    /// [env: ASHLAR_BACKUP_KEY_FILE]
     #[arg(long, value_name = "FILE", requires = "backup_to")]
     key_file: Option<PathBuf>,
 }
@@ -289,7 +290,10 @@ async fn create(args: &CreateArgs, context: &mut Context) -> Result<()> {
     let encryption = match (&args.backup_to, &view.key_file) {
         (None, _) => String::new(),
         (Some(_), Some(file)) => format!("; backups are encrypted with the key in {file}"),
-        (Some(_), None) => "; no key file was given, so backups are not encrypted".to_owned(),
+        (Some(_), None) => {
+            "; no key file was given, so backups are not encrypted unless a worker has one"
+                .to_owned()
+        }
     };
     let sentence = format!(
         "created schedule {}; first run at {}{encryption}",

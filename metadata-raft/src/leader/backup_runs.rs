@@ -1,13 +1,16 @@
 //! The queue of backup runs, and their leases to workers (`docs/internals/backup.md`).
 //!
 //! Invariants:
-//! - A run never changes its worker, and a run inherited from another leader is never offered (J1).
+//! - A run changes its worker only if that worker declines it (J12). A run inherited from another
+//!   leader is never offered (J1).
 //! - Only the run's worker renews its lease or reports its result. The first result is final.
 
 use std::time::{Duration, Instant};
 
 use ashlar_proto::rpc::metadata::{self as pb, BackupRunId, BackupWorkerKind};
 use tonic::Status;
+
+use super::backup_workers::{Declines, Workers};
 
 const DEFAULT_LEASE: Duration = Duration::from_secs(30);
 /// A queued run fails after this many lease periods without an eligible worker (J6).
@@ -29,12 +32,15 @@ pub(crate) enum End {
     Interrupted(String),
     /// No worker was available (J6).
     NoWorker,
+    /// No worker could open the repository (J12).
+    Declined(String),
 }
 
 pub(crate) struct BackupRuns {
     lease: Duration,
     /// In queue order: about one per schedule at most, and the requests.
     runs: Vec<Entry>,
+    workers: Workers,
     /// The last poll of an eligible worker.
     worker_seen: Option<Instant>,
     /// The last heartbeat without support for the `backup` role.
@@ -46,8 +52,11 @@ struct Entry {
     owner: Owner,
     /// When it was added, or its worker last polled.
     renewed: Instant,
-    /// Set once `Running` is committed, until the worker confirms receipt.
+    /// Set once `Running` is committed.
     job: Option<pb::BackupJob>,
+    /// The worker has confirmed receipt of the job.
+    is_received: bool,
+    declines: Declines,
     /// The volumes of the job.
     volume_ids: Vec<Vec<u8>>,
     end: Option<End>,
@@ -69,6 +78,22 @@ impl Entry {
         matches!(&self.owner, Owner::Worker(name) if name == worker)
     }
 
+    fn decline(&mut self, worker: &str, reason: &str) {
+        let Some(job) = &self.job else {
+            // Only the previous leader had the job.
+            self.end = Some(End::Interrupted(reason.to_owned()));
+            return;
+        };
+        tracing::warn!(
+            schedule = job.schedule,
+            worker,
+            reason,
+            "backup run declined"
+        );
+        self.declines.add(worker, reason);
+        (self.owner, self.is_received) = (Owner::Queued, false);
+    }
+
     fn is_queued(&self) -> bool {
         self.owner == Owner::Queued && self.end.is_none()
     }
@@ -79,6 +104,7 @@ impl Default for BackupRuns {
         Self {
             lease: DEFAULT_LEASE,
             runs: Vec::new(),
+            workers: Workers::default(),
             worker_seen: None,
             older_daemon_seen: None,
         }
@@ -88,6 +114,11 @@ impl Default for BackupRuns {
 impl BackupRuns {
     pub fn set_lease(&mut self, lease: Duration) {
         self.lease = lease;
+    }
+
+    /// Makes declined runs wait for this member's local worker.
+    pub fn expect_local_worker(&mut self) {
+        self.workers.has_local = true;
     }
 
     pub fn note_older_daemon(&mut self, now: Instant) {
@@ -110,6 +141,8 @@ impl BackupRuns {
             owner,
             renewed,
             job: None,
+            is_received: false,
+            declines: Declines::default(),
             volume_ids: Vec::new(),
             end: None,
             backups: None,
@@ -135,7 +168,7 @@ impl BackupRuns {
                 return self.enqueue_request(id, request, now).map(|()| None);
             }
             Some(End::Done) => (pb::BackupRunOutcome::Done, String::new()),
-            Some(End::Failed(why)) => (pb::BackupRunOutcome::Failed, why),
+            Some(End::Failed(why) | End::Declined(why)) => (pb::BackupRunOutcome::Failed, why),
             Some(End::NoWorker) => (
                 pb::BackupRunOutcome::Failed,
                 "no backup worker is running".to_owned(),
@@ -151,6 +184,7 @@ impl BackupRuns {
             outcome: outcome.into(),
             message,
             backups: backups.unwrap_or_default(),
+            declined: false,
             verification: None,
         }))
     }
@@ -178,6 +212,8 @@ impl BackupRuns {
             owner: Owner::Queued,
             renewed: now,
             job: Some(job),
+            is_received: false,
+            declines: Declines::default(),
             volume_ids: Vec::new(),
             end: None,
             backups: Some(Vec::new()),
@@ -216,23 +252,31 @@ impl BackupRuns {
         let (worker, mut free, mut jobs) = (&request.worker, request.capacity, Vec::new());
         for run in &mut self.runs {
             let held = request.held.iter().find(|h| h.id.as_ref() == Some(&run.id));
-            if held.is_some() && run.owner == Owner::Unknown {
+            let declined = held.and_then(|h| h.result.as_ref()).filter(|r| r.declined);
+            // The previous leader may have passed a declined run on.
+            if held.is_some() && declined.is_none() && run.owner == Owner::Unknown {
                 run.owner = Owner::Worker(worker.clone());
             }
             if !run.is_leased_to(worker) || run.end.is_some() {
                 continue;
             }
             run.renewed = now;
+            if let Some(result) = declined {
+                run.decline(worker, &result.message);
+                continue;
+            }
             free = free.saturating_sub(1);
             if let Some(held) = held {
-                run.job = None;
+                run.is_received = true;
                 run.end = held.result.as_ref().map(reported_end);
                 run.verification = held.result.as_ref().and_then(|r| r.verification.clone());
                 if let (Some(backups), Some(result)) = (&mut run.backups, &held.result) {
                     backups.clone_from(&result.backups);
                 }
             }
-            jobs.extend(run.job.clone());
+            if !run.is_received {
+                jobs.extend(run.job.clone());
+            }
         }
         let has_older_daemon = self.is_recent(self.older_daemon_seen, now);
         let (is_eligible, delay) = match request.kind() {
@@ -242,10 +286,12 @@ impl BackupRuns {
         };
         if is_eligible {
             self.worker_seen = Some(now);
+            self.workers.note_poll(worker, now, self.lease);
             let queued = self
                 .runs
                 .iter_mut()
-                .filter(|run| run.is_queued() && now - run.renewed >= delay);
+                .filter(|run| run.is_queued() && now - run.renewed >= delay)
+                .filter(|run| self.workers.may_claim(worker, &run.declines, now));
             for run in queued.take(free as usize) {
                 (run.owner, run.renewed) = (Owner::Worker(worker.clone()), now);
             }
@@ -276,6 +322,11 @@ impl BackupRuns {
         match &run.owner {
             _ if run.end.is_some() => run.end.clone(),
             Owner::Queued => {
+                if let Some(reasons) = run.declines.reasons()
+                    && !self.workers.has_candidate(&run.declines, now)
+                {
+                    return Some(End::Declined(reasons));
+                }
                 let since = self.worker_seen.unwrap_or(run.renewed).max(run.renewed);
                 (now - since >= self.lease * LEASES_WITHOUT_WORKER).then_some(End::NoWorker)
             }
@@ -294,25 +345,39 @@ impl BackupRuns {
         self.is_recent(self.worker_seen, now)
     }
 
-    /// Whether a worker that was started at `started` has had time to poll, and none polls.
+    /// When an external worker last appeared or returned.
+    pub fn last_arrival(&self) -> Option<Instant> {
+        self.workers.arrived
+    }
+
+    /// Whether the local worker, started at `started`, has had time to poll and does not.
     pub fn is_worker_overdue(&self, started: Instant, now: Instant) -> bool {
-        !self.is_recent(self.worker_seen.max(Some(started)), now)
+        !self.is_recent(self.workers.local_seen.max(Some(started)), now)
     }
 
-    /// Whether any run is queued or leased to `worker`.
-    pub fn has_work_for(&self, worker: &str) -> bool {
-        self.runs
-            .iter()
-            .any(|run| run.is_queued() || run.is_leased_to(worker))
+    /// Whether any run is offered or leased to `worker`.
+    pub fn has_work_for(&self, worker: &str, now: Instant) -> bool {
+        self.runs.iter().any(|run| {
+            run.is_leased_to(worker)
+                || (run.is_queued() && self.workers.may_claim(worker, &run.declines, now))
+        })
     }
 
-    /// Ends the runs of a worker that is known to have exited. If no worker has polled since it was
-    /// `started`, it cannot start at all, and queued runs end too.
+    /// Ends the runs of a local worker that has exited. If it has not polled since it was
+    /// `started`, it cannot start at all, and the runs offered to it end too.
     pub fn worker_exited(&mut self, worker: &str, started: Instant, end: &End) {
-        let never_polled = self.worker_seen < Some(started);
+        let never_polled = self.workers.local_seen < Some(started);
         for run in &mut self.runs {
-            if run.is_leased_to(worker) || (never_polled && run.is_queued()) {
+            let is_offered =
+                run.is_queued() && self.workers.may_claim(worker, &run.declines, started);
+            if run.is_leased_to(worker) {
                 run.end.get_or_insert_with(|| end.clone());
+            } else if never_polled && is_offered {
+                run.end = Some(
+                    run.declines
+                        .reasons()
+                        .map_or_else(|| end.clone(), End::Declined),
+                );
             }
         }
     }
@@ -333,6 +398,7 @@ fn reported_end(result: &pb::BackupRunResult) -> End {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::leader::backup_workers::local_name;
 
     const LEASE: Duration = DEFAULT_LEASE;
 
@@ -360,6 +426,7 @@ mod tests {
     /// A poll that holds run 0.
     fn holding(worker: &str, is_done: bool) -> pb::PollBackupRunsRequest {
         let done = pb::BackupRunResult {
+            declined: false,
             verification: None,
             backups: Vec::new(),
             outcome: pb::BackupRunOutcome::Done.into(),
@@ -373,6 +440,56 @@ mod tests {
             held,
             ..idle(worker)
         }
+    }
+
+    fn declining(worker: &str) -> pb::PollBackupRunsRequest {
+        let mut request = holding(worker, false);
+        request.held[0].result = Some(pb::BackupRunResult {
+            declined: true,
+            message: "no key".into(),
+            ..Default::default()
+        });
+        request
+    }
+
+    #[test]
+    fn a_declined_run_goes_to_each_worker_once_and_to_the_local_one_last() {
+        let ((mut runs, now), local) = (queue(0), local_name(1));
+        let external = ["a", "member-1/0123abcd"];
+        runs.expect_local_worker();
+        for worker in external {
+            runs.poll(&idle(worker), now);
+        }
+        runs.enqueue(id(0), now);
+        runs.start(&id(0), pb::BackupJob::default());
+        assert!(
+            runs.has_work_for(&local, now + LEASE),
+            "the others are lost"
+        );
+        for worker in [external[0], external[1], &local] {
+            assert_eq!(runs.end(&id(0), now), None);
+            assert_eq!(runs.has_work_for(&local, now), worker == local);
+            let polls = [
+                idle(worker),
+                idle(worker),
+                holding(worker, false),
+                declining(worker),
+                idle(worker),
+            ];
+            assert_eq!(polls.map(|p| runs.poll(&p, now).len()), [0, 1, 0, 0, 0]);
+        }
+        assert_eq!(runs.end(&id(0), now), Some(End::Declined("no key".into())));
+    }
+
+    #[test]
+    fn a_repeated_decline_does_not_take_an_inherited_run() {
+        let (mut runs, now) = queue(0);
+        runs.adopt(id(0), now);
+        runs.poll(&declining("a"), now);
+        runs.poll(&holding("b", false), now);
+        assert_eq!(runs.worker(&id(0)), Some("b"));
+        runs.poll(&declining("b"), now);
+        assert!(matches!(runs.end(&id(0), now), Some(End::Interrupted(_))));
     }
 
     #[test]
@@ -502,11 +619,12 @@ mod tests {
     #[test]
     fn a_worker_exit_fails_queued_runs_only_if_it_never_polled() {
         let ((mut runs, now), failed) = (queue(3), End::Failed("exit".into()));
-        runs.poll(&idle("a"), now);
-        runs.worker_exited("a", now, &failed);
+        let local = local_name(1);
+        runs.poll(&idle(&local), now);
+        runs.worker_exited(&local, now, &failed);
         assert_eq!(runs.end(&id(1), now), Some(failed.clone()));
         assert_eq!(runs.end(&id(2), now), None);
-        runs.worker_exited("b", now + LEASE, &failed);
+        runs.worker_exited(&local_name(1), now + LEASE, &failed);
         assert_eq!(runs.end(&id(2), now + LEASE), Some(failed));
     }
 }

@@ -1,11 +1,13 @@
 //! The leader's in-memory state, which RPC handlers and reconcilers share.
 //!
 //! Invariants:
-//! - Nothing here is replicated. A new leader rebuilds it from heartbeats and reports.
+//! - Nothing here is in the Raft log. A new leader rebuilds it from heartbeats and reports.
 //! - Nothing here proposes a command or calls a handler or a reconciler.
 //! - Lock order: replicated state, liveness, maintenance board, then at most one other board.
 
+pub(crate) mod backup_keys;
 pub(crate) mod backup_runs;
+pub(crate) mod backup_workers;
 pub(crate) mod client_search;
 pub(crate) mod freezes;
 pub(crate) mod io_stats;
@@ -46,6 +48,7 @@ use crate::planner::DiskView as _;
 pub(crate) struct LeaderState {
     liveness: Mutex<Liveness>,
     backup_runs: Mutex<BackupRuns>,
+    pub backup_keys: backup_keys::BackupKeys,
     pub maintenance: MaintenanceBoard,
     pub relocations: RelocationBoard,
     pub scrubs: ScrubBoard,

@@ -101,6 +101,7 @@ pub(crate) async fn poll_backup_runs(
     if request.held.len() > HELD_MAX {
         return Err(Status::invalid_argument(format!("held: more than {HELD_MAX} runs")).into());
     }
+    cx.leader.backup_keys.add(request.keys.unwrap_or_default());
     // An isolated leader must not keep idle workers from finding its successor. It still renews
     // leases, in case quorum returns in the same term (J4).
     if !cx.consensus.role().in_touch {
@@ -108,7 +109,13 @@ pub(crate) async fn poll_backup_runs(
         cx.leader.backup_runs().poll(&request, Instant::now());
         return Err(Fault::NotLeader);
     }
-    let assigned = cx.leader.backup_runs().poll(&request, Instant::now());
+    let mut assigned = cx.leader.backup_runs().poll(&request, Instant::now());
+    let term = cx.consensus.role().leading_term;
+    match term.and_then(|term| cx.leader.backup_keys.confirmed(term)) {
+        // J13. A later poll returns the same jobs.
+        None => assigned.clear(),
+        keys => assigned.iter_mut().for_each(|job| job.known_keys = keys),
+    }
     if !request.held.is_empty() {
         cx.consensus.linearize().await?;
     }
@@ -120,7 +127,8 @@ pub(crate) async fn poll_backup_runs(
             // A request, or the run of a deleted schedule, which would leave its snapshots behind.
             None => held.result.is_some(),
         };
-        has_ended.then_some(id)
+        let is_declined = held.result.is_some_and(|result| result.declined);
+        (has_ended || is_declined).then_some(id)
     });
     Ok(pb::PollBackupRunsResponse {
         assigned,

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use ashlar_platform::grpc::{GuardLayer, Incoming};
 use ashlar_platform::level;
 use ashlar_platform::os::clock as monotonic;
+use ashlar_proto::rpc::metadata::backup_key_record_server::BackupKeyRecordServer;
 use ashlar_proto::rpc::metadata::metadata_server::MetadataServer;
 use ashlar_proto::rpc::raft::raft_server::RaftServer as RaftService;
 use futures::future::BoxFuture;
@@ -19,6 +20,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tonic::transport::Server;
 
+use super::backup_key_record::KeyRecord;
 use super::bootstrap::{self, join_cluster};
 use super::data_directory::{self, DataDirectory};
 use super::member::Member;
@@ -197,7 +199,8 @@ impl Running {
             contact.clone(),
         )
         .with_vitals(vitals.clone());
-        let server = serve(listener, cx.clone(), raft_server);
+        let keys = KeyRecord::new(cx.clone(), options.data.clone());
+        let server = serve(listener, cx.clone(), raft_server, keys.clone());
         let advertise = options
             .advertise
             .clone()
@@ -232,6 +235,7 @@ impl Running {
             Box::pin(trash::run(cx.clone(), Some(options.data.clone()))),
             Box::pin(io_history::run(cx.clone())),
             Box::pin(ticket_keys::run(cx.clone())),
+            Box::pin(keys.replicate()),
             Box::pin(schedule::run(cx.clone())),
             Box::pin(schedule::classes::run(cx.clone())),
             Box::pin(metadata_backup::run(cx.clone(), options.backups.clone())),
@@ -350,7 +354,12 @@ fn check_identity(options: &Options) -> Result<(), StartError> {
     }
 }
 
-fn serve(listener: TcpListener, cx: Arc<Context>, raft: RaftServer) -> JoinHandle<()> {
+fn serve(
+    listener: TcpListener,
+    cx: Arc<Context>,
+    raft: RaftServer,
+    keys: KeyRecord,
+) -> JoinHandle<()> {
     let mut stopping = cx.consensus.watch_role();
     let (health, health_service) = tonic_health::server::health_reporter();
     let reporting = report_health(cx.clone(), health);
@@ -370,6 +379,7 @@ fn serve(listener: TcpListener, cx: Arc<Context>, raft: RaftServer) -> JoinHandl
             .add_service(health_service)
             .add_service(metadata)
             .add_service(raft)
+            .add_service(BackupKeyRecordServer::new(keys))
             .serve_with_incoming_shutdown(incoming, stop);
         let served = tokio::select! {
             served = serving => served,

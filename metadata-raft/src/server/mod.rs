@@ -1,5 +1,6 @@
 //! The member process: start-up, shutdown, and the metrics and dashboard endpoints.
 
+mod backup_key_record;
 mod bootstrap;
 mod dashboard;
 mod data_directory;

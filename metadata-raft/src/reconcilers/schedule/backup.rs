@@ -80,6 +80,7 @@ fn job(schedule: &Schedule, selection: Selection) -> Result<pb::BackupJob, Strin
         create_repository: schedule.succeeded_unix_ms == 0,
         skipped_volumes: failure,
         request: None,
+        known_keys: None,
         verified_until_ms: 0,
     })
 }

@@ -1,4 +1,4 @@
-//! The local backup worker: a child process of the leader, for clusters without external workers.
+//! The local backup worker: a child process of the leader, for runs that no other worker takes.
 //!
 //! Invariants:
 //! - The child runs only while this leader has work for it.
@@ -10,11 +10,13 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
+use ashlar_proto::rpc::metadata::DefaultBackupKeys;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
 use crate::context::Context;
 use crate::leader::backup_runs::End;
+use crate::leader::backup_workers::local_name;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for the child to report its runs and exit, before it is killed.
@@ -24,9 +26,17 @@ const PROGRAM_VARIABLE: &str = "ASHLAR_BACKUP_PROGRAM";
 const SIGKILL: i32 = 9;
 
 pub(crate) async fn supervise(cx: &Context, tls_dir: Option<&Path>) -> Infallible {
+    cx.leader.backup_runs().expect_local_worker();
+    // J13: the child would report these, but external workers get runs before it starts.
+    let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+    let has_key = is_set("ASHLAR_BACKUP_KEY_FILE");
+    cx.leader.backup_keys.add(DefaultBackupKeys {
+        schedules: has_key,
+        default_repository: has_key && is_set("ASHLAR_BACKUP_REPOSITORY"),
+    });
     loop {
-        let name = format!("member-{}/{}", cx.consensus.id(), uuid::Uuid::new_v4());
-        while !cx.leader.backup_runs().has_work_for(&name) {
+        let name = local_name(cx.consensus.id());
+        while !cx.leader.backup_runs().has_work_for(&name, Instant::now()) {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
         let started = Instant::now();
@@ -34,7 +44,9 @@ pub(crate) async fn supervise(cx: &Context, tls_dir: Option<&Path>) -> Infallibl
             loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;
                 let runs = cx.leader.backup_runs();
-                if !runs.has_work_for(&name) || runs.is_worker_overdue(started, Instant::now()) {
+                if !runs.has_work_for(&name, Instant::now())
+                    || runs.is_worker_overdue(started, Instant::now())
+                {
                     return;
                 }
             }

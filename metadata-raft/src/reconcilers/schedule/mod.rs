@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use tokio::task::JoinHandle;
 
-use self::record::NO_WORKER;
+use self::record::{DECLINED, NO_WORKER};
 use super::pacing::{RESYNC_PERIOD, Reconciler};
 use crate::clock::unix_ms;
 use crate::context::Context;
@@ -103,10 +103,12 @@ async fn round(cx: &Arc<Context>, tasks: &mut Tasks) -> Option<()> {
 
 fn actions(cx: &Context, tasks: &Tasks) -> Vec<(Schedule, Due)> {
     let has_worker = cx.leader.backup_runs().has_worker(Instant::now());
+    let arrival = cx.leader.backup_runs().last_arrival();
     let (state, now) = (cx.consensus.state(), unix_ms());
+    let arrival = arrival.map_or(0, |at| now.saturating_sub(at.elapsed().as_millis() as u64));
     let actions = state.schedules().iter().filter_map(|schedule| {
         let has_task = tasks.contains_key(&schedule.id);
-        let retry = awaits_worker(schedule, now).filter(|_| has_worker && !has_task);
+        let retry = awaits_worker(schedule, now, arrival).filter(|_| has_worker && !has_task);
         let action = due(schedule, now, has_task).or(retry.map(Due::Begin))?;
         Some((schedule.clone(), action))
     });
@@ -136,10 +138,15 @@ async fn drive(cx: &Context, id: ScheduleId, mut run: Run, mut is_orphaned: bool
     }
 }
 
-/// The due time of a run that failed for lack of a worker, and can still be retried (J6).
-fn awaits_worker(schedule: &Schedule, now_unix_ms: u64) -> Option<u64> {
+/// The due time of a run that failed for lack of a worker, and can still be retried (J6). A declined
+/// run needs a worker that has arrived since it began (J12).
+fn awaits_worker(schedule: &Schedule, now_unix_ms: u64, arrival_unix_ms: u64) -> Option<u64> {
     let run = schedule.last.as_ref().filter(|_| !schedule.paused)?;
-    let had_no_worker = matches!(&run.outcome, Outcome::Failed(why) if why.starts_with(NO_WORKER));
+    let Outcome::Failed(why) = &run.outcome else {
+        return None;
+    };
+    let had_no_worker = why.starts_with(NO_WORKER)
+        || (why.starts_with(DECLINED) && arrival_unix_ms > run.began_unix_ms);
     let late = Duration::from_millis(now_unix_ms.saturating_sub(run.due_unix_ms));
     (had_no_worker && late <= CATCH_UP).then_some(run.due_unix_ms)
 }
@@ -307,9 +314,11 @@ pub(crate) mod tests {
             last: Some(begun(HOUR, Outcome::Failed(why.to_owned()))),
             ..hourly(HOUR)
         };
-        assert_eq!(awaits_worker(&failed(NO_WORKER), 7 * HOUR), Some(HOUR));
-        assert_eq!(awaits_worker(&failed(NO_WORKER), 8 * HOUR), None);
-        assert_eq!(awaits_worker(&failed("wrong key"), HOUR), None);
+        assert_eq!(awaits_worker(&failed(NO_WORKER), 7 * HOUR, 0), Some(HOUR));
+        assert_eq!(awaits_worker(&failed(NO_WORKER), 8 * HOUR, 0), None);
+        assert_eq!(awaits_worker(&failed("wrong key"), HOUR, HOUR + 1), None);
+        let declined = |arrival| awaits_worker(&failed(DECLINED), 2 * HOUR, arrival);
+        assert_eq!([HOUR, HOUR + 1].map(declined), [None, Some(HOUR)]);
     }
 
     #[test]

@@ -16,6 +16,8 @@ const WAITING_LEVEL: u32 = 2;
 pub(super) const MESSAGE_BYTES_MAX: usize = 500;
 /// Stored message prefix by which any leader recognizes a run to retry (J6). Do not reword it.
 pub(super) const NO_WORKER: &str = "no backup worker is available";
+/// The same for a run that every worker declined (J12).
+pub(super) const DECLINED: &str = "no worker can open the repository";
 
 pub(super) fn current(cx: &Context, id: ScheduleId) -> Option<Schedule> {
     cx.consensus.state().schedules().by_id(id).cloned()
@@ -97,6 +99,7 @@ pub(super) async fn finish(cx: &Context, schedule: &Schedule, run: &Run, end: &E
     let outcome = match end {
         End::Done => Outcome::Done,
         End::Failed(message) | End::Interrupted(message) => Outcome::Failed(clipped(message)),
+        End::Declined(reasons) => Outcome::Failed(clipped(&format!("{DECLINED}: {reasons}"))),
         End::NoWorker => Outcome::Failed(format!(
             "{NO_WORKER}: start `ashlar backup worker`, or set the chart's backups.enabled and \
              check the backup pod; the backup role needs all storage daemons upgraded"

@@ -4,6 +4,7 @@ mod credentials;
 mod images;
 mod in_place;
 mod losses;
+mod mixed_workers;
 mod postgres;
 mod repositories;
 mod schedules;
