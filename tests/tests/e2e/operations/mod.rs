@@ -9,6 +9,7 @@ mod grown_volumes;
 mod install;
 mod lost_member;
 mod readiness;
+mod standalone;
 mod tiers;
 mod trash;
 mod upgrade;
