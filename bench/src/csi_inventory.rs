@@ -94,7 +94,10 @@ impl Inventory {
         let channel = connect(address).await?;
         let mut client =
             StorageDaemonClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let status = client.get_status(GetStatusRequest {}).await?.into_inner();
+        let status = client
+            .get_status(GetStatusRequest::default())
+            .await?
+            .into_inner();
         for disk in status.disks {
             let name = names.get(&disk.disk_id).with_context(|| {
                 format!(

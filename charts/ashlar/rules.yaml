@@ -169,6 +169,53 @@ groups:
             Pools have no space for a new volume, and writes fail once a disk is full
           description: >-
             `ashlar cluster status` names them. Add disks, delete volumes or snapshots, or run fstrim in the volumes.
+      - alert: AshlarDiskFileMissing
+        expr: >-
+          max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarDiskFileMissing"}) > 0
+        labels: { severity: critical }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarDiskFileMissing.md"
+          summary: >-
+            Disk files were deleted, renamed or replaced while in use
+          description: >-
+            `ashlar cluster status` names them.
+            Do not restart their storage daemons or nodes. Each daemon restores its file, which needs free space for a copy of the data.
+      - alert: AshlarHostFileSystemFull
+        expr: >-
+          max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarHostFileSystemFull"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarHostFileSystemFull.md"
+          summary: >-
+            Disk files cannot be written, because the file system below them is full
+          description: >-
+            `ashlar cluster status` names them.
+            Free space on those nodes, but keep the disk files. The disks return within about a minute.
+      - alert: AshlarDiskFileInMemory
+        expr: >-
+          max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarDiskFileInMemory"}) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarDiskFileInMemory.md"
+          summary: >-
+            Disk files are on tmpfs, and a reboot erases them
+          description: >-
+            `ashlar cluster status` names them.
+            Move their replicas to persistent storage with `ashlar disk replace`.
+      - alert: AshlarDiskFileCopyOnWrite
+        expr: >-
+          max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarDiskFileCopyOnWrite"}) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarDiskFileCopyOnWrite.md"
+          summary: >-
+            Disk files are copy-on-write, and can take more space than their size
+          description: >-
+            `ashlar cluster status` names them.
+            Use `ashlar disk replace`: on btrfs with a new file, and elsewhere with a device.
       - alert: AshlarDiskDown
         expr: >-
           max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarDiskDown"}) > 0

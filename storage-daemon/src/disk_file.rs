@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use ashlar_platform::clock;
-use ashlar_platform::disk::{DiskFile, DiskOpenError, OpenOptions};
+use ashlar_platform::disk::{Backing, DiskFile, DiskOpenError, OpenOptions, disable_copy_on_write};
 use ashlar_proto::disk_secret::{DiskSecret, SECRET_LEN};
 use ashlar_proto::ids::{ClusterId, DiskId, Incarnation};
 use bytes::Bytes;
@@ -224,6 +224,7 @@ pub fn format(path: &Path, request: &FormatRequest) -> Result<Superblock, DiskEr
         path: path.to_owned(),
         source,
     })?;
+    erase_if_copy_on_write(&disk).map_err(io(&disk, "allocate space"))?;
     // The superblocks come last.
     let secret = Bytes::from(block_of(&secret.0));
     let secrets = SECRET_OFFSETS.map(|offset| (offset, secret.clone()));
@@ -237,6 +238,22 @@ pub fn format(path: &Path, request: &FormatRequest) -> Result<Superblock, DiskEr
             path: path.to_owned(),
         }),
     }
+}
+
+/// Turns copy-on-write off for a file that another tool created. btrfs allows that only while the
+/// file is empty. A sparse file stays sparse.
+fn erase_if_copy_on_write(disk: &DiskFile) -> std::io::Result<()> {
+    if disk.is_block_device() || Backing::of(disk)? != Backing::CopyOnWrite {
+        return Ok(());
+    }
+    let was_sparse = disk.is_sparse()?;
+    rustix::fs::ftruncate(disk, 0)?;
+    disable_copy_on_write(disk);
+    rustix::fs::ftruncate(disk, disk.size())?;
+    if !was_sparse {
+        rustix::fs::fallocate(disk, rustix::fs::FallocateFlags::empty(), 0, disk.size())?;
+    }
+    Ok(())
 }
 
 /// Reads the superblock of a disk that is to be served, and its secret.

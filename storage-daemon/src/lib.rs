@@ -5,6 +5,7 @@
 //! - `control`, `readiness`: admin RPCs, heartbeats, offline rebuilds and probes.
 //! - `daemon`: the node's identity and its set of disks.
 //! - `disk_thread`: the event loop of one disk.
+//! - `host_file`: a disk that is a file, and its restoration after a deletion.
 //! - `config`: settings and the node file. `disk_file`: identifying, formatting and locking a disk.
 //! - `engine`: fencing, admission and rebuild, sans-IO.
 //! - `store`: the chunk store, sans-IO.
@@ -19,6 +20,7 @@ pub mod disk_thread;
 pub mod engine;
 pub mod error;
 pub mod format;
+mod host_file;
 pub mod metrics;
 pub mod readiness;
 pub mod store;

@@ -35,6 +35,10 @@ tests:
       - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarReplicaRolledBack"}', values: 0x59 1x89 }
       - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarVolumeNoReplicaSlots"}', values: 0x59 1x89 }
       - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarPoolFull"}', values: 0x59 1x89 }
+      - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarDiskFileMissing"}', values: 0x59 1x89 }
+      - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarHostFileSystemFull"}', values: 0x59 1x89 }
+      - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarDiskFileInMemory"}', values: 0x59 1x89 }
+      - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarDiskFileCopyOnWrite"}', values: 0x59 1x89 }
       - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarDiskDown"}', values: 0x59 1x89 }
       - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarDiskUnreachable"}', values: 0x59 1x89 }
       - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarDataPathBroken"}', values: 0x59 1x89 }
@@ -87,6 +91,10 @@ tests:
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarReplicaRolledBack",severity="critical"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarVolumeNoReplicaSlots",severity="critical"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarPoolFull",severity="critical"}' }
+          - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarDiskFileMissing",severity="critical"}' }
+          - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarHostFileSystemFull",severity="critical"}' }
+          - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarDiskFileInMemory",severity="warning"}' }
+          - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarDiskFileCopyOnWrite",severity="warning"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarDiskDown",severity="warning"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarDiskUnreachable",severity="warning"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarDataPathBroken",severity="warning"}' }

@@ -213,6 +213,8 @@ pub async fn run(command: &DiskCommand, context: &mut Context) -> Result<()> {
                 labels: Labels::collect(labels),
                 request_id: request_id(),
                 keep_free_percent: 0,
+                peers_with_file: 0,
+                peers_without_file: 0,
             };
             add(node, request, context).await
         }
@@ -253,6 +255,8 @@ pub async fn run(command: &DiskCommand, context: &mut Context) -> Result<()> {
                         labels: old.labels.clone(),
                         request_id: request_id(),
                         keep_free_percent: 0,
+                        peers_with_file: 0,
+                        peers_without_file: 0,
                     };
                     let id = begin_to_serve(&old.node_id, request, context)
                         .await?

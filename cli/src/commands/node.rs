@@ -57,6 +57,9 @@ struct NodeView {
     admin_address: String,
     /// Of the storage daemon; empty if it has none, or was not heard yet.
     release: String,
+    /// Likewise.
+    io_backend: String,
+    io_backend_reason: String,
     labels: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     disks: Option<Vec<super::disk::DiskView>>,
@@ -72,6 +75,8 @@ impl NodeView {
             last_heartbeat_age_ms: node.last_heartbeat_age_ms,
             admin_address: node.admin_address,
             release: node.release,
+            io_backend: node.io_backend,
+            io_backend_reason: node.io_backend_reason,
             labels: node.labels.into_iter().collect(),
             disks: None,
         }
@@ -94,6 +99,13 @@ impl NodeView {
         match self.release.as_str() {
             "" => "-",
             release => release,
+        }
+    }
+
+    fn io_backend(&self) -> String {
+        match self.io_backend.as_str() {
+            "" => "-".to_owned(),
+            name => format!("{name} ({})", self.io_backend_reason),
         }
     }
 
@@ -188,6 +200,7 @@ async fn show(name: &str, context: &mut Context) -> Result<()> {
         ("Heartbeat", view.heartbeat()),
         ("Address", view.admin_address.clone()),
         ("Release", view.release().to_owned()),
+        ("I/O", view.io_backend()),
         ("Labels", output::labels(&view.labels)),
     ];
     view.disks = Some(disks);

@@ -552,6 +552,7 @@ fn create_disk_file(path: &Path) -> std::io::Result<std::fs::File> {
         .create_new(true)
         .mode(0o640)
         .open(path)
+        .inspect(|file| ashlar_platform::disk::disable_copy_on_write(file))
 }
 
 /// Writes a file of zeros, so that its blocks are allocated and written. (Only allocating them would

@@ -174,6 +174,8 @@ pub fn spawn_detached(program: &Path, arguments: &[String], log: &Path) -> Resul
         // What is meant for the commands of this shell; the arguments say it.
         .env_remove("ASHLAR_TLS_DIR")
         .env_remove("ASHLAR_INSECURE")
+        // Not a flag, which the daemons of an older release would refuse.
+        .env("ASHLAR_SCRATCH_DISKS", "true")
         .stdin(Stdio::null())
         .stdout(output.try_clone().context(doing)?)
         .stderr(output)

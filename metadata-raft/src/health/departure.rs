@@ -4,7 +4,7 @@
 
 use ashlar_proto::ids::{DiskId, NodeId, ReplicaState};
 
-use super::status::{node_name, volume_name};
+use super::status::{disk_name, node_name, volume_name};
 use super::volume::{describe, fault};
 use crate::leader::liveness::View;
 use crate::model::{Departure, Group, Replica, Volume};
@@ -15,6 +15,12 @@ use crate::planner::relocation::departure::replicas_needed;
 /// Why the node must stay, or `None` if every volume can do without it.
 pub(crate) fn obstacle(view: &View<'_>, node: NodeId) -> Option<String> {
     let state = view.state;
+    let mut in_use = state
+        .disks_of(node)
+        .filter(|disk| state.disk_use(*disk).replicas > 0);
+    if let Some(why) = in_use.find_map(|disk| missing_file(view, disk)) {
+        return Some(why);
+    }
     // The leader is not waiting for such a disk either.
     let is_given_up = |disk: DiskId| view.is_gone(disk) || view.liveness.disk(disk).failed;
     for disk in state.disks_of(node).filter(|disk| !is_given_up(*disk)) {
@@ -67,10 +73,21 @@ fn doubt(view: &View<'_>, volume: &Volume, replica: &Replica) -> Option<String> 
     if let Some(fault) = fault(view, volume, replica) {
         return Some(describe(view, replica.disk, fault));
     }
+    if let Some(why) = missing_file(view, replica.disk) {
+        return Some(why);
+    }
     let node = view.state.disk(replica.disk)?.node;
     let is_leaving = matches!(
         view.state.departure(node),
         Some(Departure::Approved | Departure::Deleted)
     );
     is_leaving.then(|| format!("node {} was drained first", node_name(view, node)))
+}
+
+/// A restart could erase such a disk (docs/internals/disk-files.md, F3).
+fn missing_file(view: &View<'_>, disk: DiskId) -> Option<String> {
+    view.is_file_missing(disk).then(|| {
+        let name = disk_name(view, disk);
+        format!("disk file {name} was deleted or replaced, and is not restored yet")
+    })
 }

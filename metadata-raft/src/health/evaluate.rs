@@ -173,7 +173,20 @@ fn judge_disk(found: &mut Found, facts: &Facts<'_>, disk: &Disk) {
     let view = facts.view;
     let name = || disk_name(view, disk.id);
     let failed = view.liveness.disk(disk.id).failed;
-    found.add(&rules::DISK_FAILED, failed, name);
+    let file = view.disk_file(disk.id);
+    let lacks_space = file.is_some_and(|file| file.file_system_full);
+    found.add(&rules::HOST_FULL, lacks_space, name);
+    found.add(&rules::DISK_FAILED, failed && !lacks_space, name);
+    if let Some(file) = file {
+        found.add(&rules::FILE_MISSING, file.missing, || {
+            match file.restore_error.as_str() {
+                "" => format!("{} (being restored)", name()),
+                error => format!("{} (cannot be restored: {error})", name()),
+            }
+        });
+        found.add(&rules::FILE_IN_MEMORY, file.in_memory, name);
+        found.add(&rules::FILE_COPY_ON_WRITE, file.copy_on_write, name);
+    }
     let is_down =
         !failed && !view.is_served(disk.id) && view.liveness.node_alive(view.now, disk.node);
     found.add(&rules::DISK_DOWN, is_down, || {

@@ -107,6 +107,26 @@ pub const DISK_FAILED: Rule = Rule {
     action: "Replace the disks. Their replicas move to other disks automatically.",
 };
 
+pub const FILE_MISSING: Rule = Rule {
+    name: "AshlarDiskFileMissing",
+    severity: "critical",
+    wait: Duration::ZERO,
+    impact: Degraded,
+    summary: "Disk files were deleted, renamed or replaced while in use",
+    action: "Do not restart their storage daemons or nodes. Each daemon restores its file, which \
+             needs free space for a copy of the data.",
+};
+
+pub const HOST_FULL: Rule = Rule {
+    name: "AshlarHostFileSystemFull",
+    severity: "critical",
+    wait: Duration::from_secs(60),
+    impact: Degraded,
+    summary: "Disk files cannot be written, because the file system below them is full",
+    action: "Free space on those nodes, but keep the disk files. The disks return within about a \
+             minute.",
+};
+
 pub const POOL_FULL: Rule = Rule {
     name: "AshlarPoolFull",
     severity: "critical",
@@ -255,6 +275,24 @@ pub const DISK_FULL: Rule = Rule {
     action: "Add disks, delete volumes or snapshots, or run fstrim in the volumes.",
 };
 
+pub const FILE_IN_MEMORY: Rule = Rule {
+    name: "AshlarDiskFileInMemory",
+    severity: "warning",
+    wait: Duration::from_secs(15 * 60),
+    impact: Ok,
+    summary: "Disk files are on tmpfs, and a reboot erases them",
+    action: "Move their replicas to persistent storage with `ashlar disk replace`.",
+};
+
+pub const FILE_COPY_ON_WRITE: Rule = Rule {
+    name: "AshlarDiskFileCopyOnWrite",
+    severity: "warning",
+    wait: Duration::from_secs(15 * 60),
+    impact: Ok,
+    summary: "Disk files are copy-on-write, and can take more space than their size",
+    action: "Use `ashlar disk replace`: on btrfs with a new file, and elsewhere with a device.",
+};
+
 pub const SLOW: Rule = Rule {
     name: "AshlarHighLatency",
     severity: "warning",
@@ -285,6 +323,8 @@ pub const CERTIFICATE: Rule = Rule {
 /// All rules, the most urgent first.
 pub const ALL: &[&Rule] = &[
     &NO_QUORUM,
+    &FILE_MISSING,
+    &HOST_FULL,
     &UNAVAILABLE,
     &ROLLED_BACK,
     &WAITS,
@@ -314,6 +354,8 @@ pub const ALL: &[&Rule] = &[
     &NO_ZONES,
     &UNPLACED,
     &DISK_FULL,
+    &FILE_IN_MEMORY,
+    &FILE_COPY_ON_WRITE,
     &SLOW,
     &members::DISK_SLOW,
     &BAD_BLOCKS,

@@ -9,12 +9,13 @@ use super::*;
 use crate::dashboard::view::ClusterHealth::{Degraded, Impaired};
 use crate::leader::liveness::client_trouble::STALLED_AFTER;
 use crate::leader::liveness::data_paths::Probe;
+use crate::leader::liveness::hosts::Host;
 use crate::leader::liveness::{DiskReport, Liveness};
 use crate::model::{
     Command, CreateVolume, Disk, FailureDomain, Labels, Node, OpenVolume, Operation, Outcome, Pool,
     PoolSpec, RequestKey, Run, Schedule, ScheduleId, State, Target, ZONE_LABEL, apply,
 };
-use crate::planner::placement;
+use crate::planner::{placement, relocation};
 
 const CAPACITY: u64 = 1 << 30;
 const POOL: PoolId = PoolId([9; 16]);
@@ -149,6 +150,22 @@ impl World {
         let disks = std::iter::once((id, DiskReport::default()));
         self.liveness.hear(self.now, owner, disks);
         id
+    }
+
+    /// Node `n` reports on the file of the first disk.
+    fn report_file(&mut self, n: u8, change: impl FnOnce(&mut pb::DiskFileStatus)) {
+        let mut file = pb::DiskFileStatus {
+            disk_id: vec![1; 16],
+            ..Default::default()
+        };
+        change(&mut file);
+        let request = pb::HeartbeatRequest {
+            disk_files: vec![file],
+            ..Default::default()
+        };
+        let node = NodeId([n; 16]);
+        let host = Host::of(&request, self.state.disks_of(node));
+        self.liveness.hosts.insert(node, host);
     }
 
     fn open(&mut self) {
@@ -681,4 +698,52 @@ fn the_rules_agree_with_the_chart_and_the_documentation() {
     assert!(VALUES.contains(&format!("latencySeconds: {}\n", LATENCY_MS / 1000.0)));
     let stall = r#"ashlar_volume_stall_seconds{namespace="{{ .Release.Namespace }}"})"#;
     assert!(CHART.contains(&format!("{stall} > {}\n", STALLED_AFTER.as_secs())));
+}
+
+#[test]
+fn a_missing_disk_file_holds_drains_and_is_evacuated_only_if_it_cannot_be_restored() {
+    let mut world = World::new();
+    world.open();
+    let (disk, spare) = (DiskId([1; 16]), world.add_spare());
+    let held =
+        |w: &World| [1, 2, 4].map(|n| departure::obstacle(&w.view(), NodeId([n; 16])).is_some());
+    let moves = |w: &World| {
+        let caps = relocation::Caps::default();
+        let plan = relocation::plan(&w.state, &w.view(), caps, |_| false, |_| false, None);
+        plan.moves
+            .iter()
+            .map(|m| (m.from, m.to))
+            .collect::<Vec<_>>()
+    };
+    let takes_replicas =
+        |w: &World| placement::takes_replicas(&w.state, &w.view(), w.state.disk(disk).unwrap());
+    world.report_file(2, |file| file.missing = true);
+    assert_eq!(world.after(0).alerts, [], "it is another node's disk");
+
+    world.report_file(1, |file| file.missing = true);
+    let subject = "/dev/d of n1 (being restored)";
+    assert_led_by(&world.after(0), Degraded, &rules::FILE_MISSING, &[subject]);
+    assert_eq!(held(&world), [true, true, false]);
+    assert_eq!(moves(&world), []);
+
+    world.report_file(1, |file| {
+        (file.missing, file.restore_error) = (true, "full".into())
+    });
+    assert_eq!(moves(&world), [(disk, spare)]);
+    assert!(!takes_replicas(&world));
+
+    world.report_file(1, |_| ());
+    assert_eq!(held(&world), [false; 3]);
+    assert_eq!(moves(&world), []);
+    assert!(takes_replicas(&world));
+}
+
+#[test]
+fn disk_files_in_memory_or_with_copy_on_write_are_advisories() {
+    let mut world = World::new();
+    let (ok, subjects) = (ClusterHealth::Ok, ["/dev/d of n1"]);
+    world.report_file(1, |file| file.in_memory = true);
+    assert_led_by(&world.after(0), ok, &rules::FILE_IN_MEMORY, &subjects);
+    world.report_file(1, |file| file.copy_on_write = true);
+    assert_led_by(&world.after(0), ok, &rules::FILE_COPY_ON_WRITE, &subjects);
 }

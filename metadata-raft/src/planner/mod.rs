@@ -50,6 +50,11 @@ pub trait DiskView {
     fn is_doubted(&self, _disk: DiskId) -> bool {
         false
     }
+    /// Whether the disk is a missing file that its daemon cannot restore (F4). It is treated as
+    /// draining.
+    fn must_evacuate(&self, _disk: DiskId) -> bool {
+        false
+    }
     /// Whether a volume's replica on the disk counts as in sync, but is corrupt or was rolled back.
     fn has_lost_data(&self, _disk: DiskId, _volume: VolumeId) -> bool {
         false

@@ -3,6 +3,7 @@
 //! Invariants:
 //! - Unless the values insist, a cluster that was set up with labels or disks of its own gets none.
 //! - Only a node without any disk gets one, and no device is ever formatted.
+//! - Nodes with one kernel get their files in turn, so that each sees the space that is left.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,9 +13,11 @@ use ashlar_kube::objects::name_of;
 use ashlar_platform::input::size::Convention;
 use ashlar_platform::os::random::request_id;
 use ashlar_proto::rpc::{daemon, metadata as pb};
+use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
 
+use super::file_system::FileSystem;
 use crate::config::HostDisk;
 use crate::context::{Context, annotation, label};
 use crate::scheduling::accepts;
@@ -39,18 +42,30 @@ fn is_in_use(settings: &HostDisk, nodes: &[Arc<Node>], disks: &[pb::Disk]) -> bo
         || disks.iter().any(|disk| disk.path == settings.path)
 }
 
+fn is_to_be_labeled(settings: &HostDisk, node: &Node) -> bool {
+    let is_undecided = label(node, STORAGE_LABEL).is_none() && annotation(node, CHOSEN).is_none();
+    is_undecided && accepts(node, &settings.placement)
+}
+
+/// A node that has a disk file, or will get one.
+struct Host<'a> {
+    name: &'a str,
+    /// Its storage daemon, if that runs.
+    daemon: Option<&'a pb::Node>,
+    file_system: FileSystem,
+    has_file: bool,
+    /// Whether its daemon is asked for a file in this round.
+    is_due: bool,
+}
+
 /// Labels new nodes and gives them their files. Returns why that failed, by node.
 pub async fn round(cx: &Context, settings: &HostDisk) -> anyhow::Result<BTreeMap<String, String>> {
-    use futures::StreamExt as _;
-
     let (nodes, disks) = (cx.nodes.objects(), cx.metadata.disks().await?);
     if !is_in_use(settings, &nodes, &disks) {
         return Ok(BTreeMap::new());
     }
     for node in &nodes {
-        let is_undecided =
-            label(&**node, STORAGE_LABEL).is_none() && annotation(&**node, CHOSEN).is_none();
-        if is_undecided && accepts(node, &settings.placement) {
+        if is_to_be_labeled(settings, node) {
             let metadata =
                 json!({ "labels": { STORAGE_LABEL: "true" }, "annotations": { CHOSEN: "true" } });
             cx.api
@@ -60,33 +75,108 @@ pub async fn round(cx: &Context, settings: &HostDisk) -> anyhow::Result<BTreeMap
             tracing::info!(node = name_of(&**node), "made a node a storage node");
         }
     }
-    let is_chosen = |name: &str| {
-        let node = nodes.iter().find(|node| name_of(&***node) == name);
-        node.is_some_and(|node| settings.always || annotation(&**node, CHOSEN).is_some())
-    };
-    let mut bare = cx.metadata.nodes().await?;
-    bare.retain(|node| node.alive && !node.admin_address.is_empty() && is_chosen(&node.name));
-    bare.retain(|node| {
-        !disks
-            .iter()
-            .any(|disk| disk.node_id == node.node_id && disk.alive)
+    let daemons = cx.metadata.nodes().await?;
+    let hosts = nodes
+        .iter()
+        .filter_map(|node| host(settings, node, &daemons, &disks));
+    let mut hosts: Vec<_> = hosts.collect();
+    let due = hosts.iter().filter(|host| host.is_due);
+    let due: Vec<_> = due.map(|host| host.file_system.clone()).collect();
+    hosts.retain(|host| due.iter().any(|other| other.may_be(&host.file_system)));
+    let lookups = futures::stream::iter(&mut hosts).map(async |host| {
+        if let Some(daemon) = host.daemon
+            && let Some(found) = FileSystem::of_daemon(cx, daemon, &settings.path).await
+        {
+            host.file_system = found;
+        }
     });
-    let attempts = futures::stream::iter(bare).map(async |node| {
-        let error = add_file(cx, settings, &node).await.err()?;
-        Some((node.name, format!("cannot create its disk file: {error:#}")))
-    });
-    Ok(attempts
-        .buffer_unordered(CONCURRENT_MAX)
-        .filter_map(std::future::ready)
-        .collect()
-        .await)
+    lookups.buffer_unordered(CONCURRENT_MAX).count().await;
+    let mut kernels = BTreeMap::<_, Vec<_>>::new();
+    for host in hosts.iter().filter(|host| host.is_due) {
+        kernels
+            .entry(&host.file_system.boot_id)
+            .or_default()
+            .push(host);
+    }
+    let attempts =
+        futures::stream::iter(kernels.values()).map(|due| add_files(cx, settings, due, &hosts));
+    let problems = attempts.buffer_unordered(CONCURRENT_MAX).concat().await;
+    Ok(problems.into_iter().collect())
 }
 
-async fn add_file(cx: &Context, settings: &HostDisk, node: &pb::Node) -> anyhow::Result<()> {
+fn host<'a>(
+    settings: &HostDisk,
+    node: &'a Node,
+    daemons: &'a [pb::Node],
+    disks: &[pb::Disk],
+) -> Option<Host<'a>> {
+    let name = name_of(node);
+    let daemon = daemons
+        .iter()
+        .find(|d| d.name == name && d.alive && !d.admin_address.is_empty());
+    let own = || disks.iter().filter(|disk| disk.node_name == name);
+    let is_chosen = settings.always || annotation(node, CHOSEN).is_some();
+    let is_due = is_chosen && daemon.is_some() && !own().any(|disk| disk.alive);
+    let has_file = own().any(|disk| disk.path == settings.path);
+    let is_labeled = is_chosen && label(node, STORAGE_LABEL) == Some("true");
+    let is_expected = (is_labeled || is_to_be_labeled(settings, node)) && own().next().is_none();
+    (is_due || has_file || is_expected).then(|| Host {
+        name,
+        daemon,
+        file_system: FileSystem::of_node(node),
+        has_file,
+        is_due,
+    })
+}
+
+/// Gives the nodes `due` their files, one after another. Returns the failures by node.
+async fn add_files(
+    cx: &Context,
+    settings: &HostDisk,
+    due: &[&Host<'_>],
+    all: &[Host<'_>],
+) -> Vec<(String, String)> {
+    let (mut created, mut problems) = (Vec::new(), Vec::new());
+    for host in due {
+        let Some(daemon) = host.daemon else { continue };
+        let mut peers = Peers::default();
+        let sharing = all
+            .iter()
+            .filter(|peer| peer.file_system.may_be(&host.file_system));
+        for peer in sharing.filter(|peer| peer.name != host.name) {
+            match peer.has_file || created.contains(&peer.name) {
+                true => peers.with_file += 1,
+                false => peers.without_file += 1,
+            }
+        }
+        match add_file(cx, settings, daemon, peers).await {
+            Ok(()) => created.push(host.name),
+            Err(error) => {
+                let problem = format!("cannot create its disk file: {error:#}");
+                problems.push((host.name.to_owned(), problem));
+            }
+        }
+    }
+    problems
+}
+
+/// The other nodes on a node's file system.
+#[derive(Clone, Copy, Default)]
+struct Peers {
+    with_file: u32,
+    without_file: u32,
+}
+
+async fn add_file(
+    cx: &Context,
+    settings: &HostDisk,
+    node: &pb::Node,
+    peers: Peers,
+) -> anyhow::Result<()> {
     let explain = |status: tonic::Status| anyhow!("{}", status.message());
     let mut client = cx.metadata.daemon(node)?;
     let status = client
-        .get_status(daemon::GetStatusRequest {})
+        .get_status(daemon::GetStatusRequest::default())
         .await
         .map_err(explain)?;
     if !status.into_inner().disks.is_empty() {
@@ -100,6 +190,8 @@ async fn add_file(cx: &Context, settings: &HostDisk, node: &pb::Node) -> anyhow:
             .map_err(|why| anyhow!(why))?
             .bytes,
         keep_free_percent: settings.keep_free_percent,
+        peers_with_file: peers.with_file,
+        peers_without_file: peers.without_file,
         request_id: request_id(),
         ..Default::default()
     };

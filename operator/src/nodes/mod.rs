@@ -2,6 +2,7 @@
 
 mod conditions;
 mod departure;
+mod file_system;
 mod guard;
 pub mod host_disk;
 mod resource;

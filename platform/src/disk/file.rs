@@ -224,6 +224,9 @@ impl DiskFile {
     pub fn grow(&mut self, size: u64) -> io::Result<()> {
         let size = size - size % ALIGNMENT as u64;
         if size > self.size {
+            if self.size == 0 {
+                super::disable_copy_on_write(&self.file);
+            }
             rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, size)?;
             rustix::fs::fsync(&self.file)?;
         }

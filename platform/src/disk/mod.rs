@@ -8,6 +8,7 @@
 //!   once a Sync *submitted* after that completion has completed.
 //! - A write of one logical sector is atomic at power loss and does not affect its neighbours.
 
+mod backing;
 #[cfg(feature = "disk-faults")]
 mod faults;
 mod file;
@@ -19,6 +20,7 @@ use std::io;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
+pub use backing::{Backing, disable_copy_on_write};
 #[cfg(feature = "disk-faults")]
 pub(crate) use faults::DiskFaults;
 pub use file::{DiskFile, DiskOpenError, OpenOptions};

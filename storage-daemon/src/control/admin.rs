@@ -20,6 +20,7 @@ use super::convert::{
 use crate::daemon::{Daemon, LabelChange};
 use crate::discover::shared_file;
 use crate::disk_file::FormatRequest;
+use crate::disk_thread::on_own_thread;
 use crate::engine::{AdminReply, AdminRequest, BlockList};
 use crate::store::SpaceOrder;
 
@@ -109,8 +110,13 @@ impl StorageDaemon for AdminService {
 
     async fn get_status(
         &self,
-        _request: Request<pb::GetStatusRequest>,
+        request: Request<pb::GetStatusRequest>,
     ) -> Result<Response<pb::Status>, Status> {
+        let directory = PathBuf::from(request.into_inner().directory);
+        let file_system = match directory.is_absolute() {
+            true => on_own_thread(move || shared_file::file_system_id(&directory)).await?,
+            false => None,
+        };
         let disks = self.daemon.reports().await.iter().map(disk_info).collect();
         Ok(Response::new(pb::Status {
             node_id: self.daemon.node().to_vec(),
@@ -118,6 +124,7 @@ impl StorageDaemon for AdminService {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             disks,
             rss_bytes: resident_bytes().unwrap_or(0),
+            file_system,
         }))
     }
 
@@ -131,11 +138,11 @@ impl StorageDaemon for AdminService {
         if !path.is_absolute() {
             return Err(Status::invalid_argument("path: must be absolute"));
         }
-        let size_bytes = match request.keep_free_percent {
-            0 => request.size_bytes,
-            _ if path.exists() => 0,
-            percent => shared_file::size_for(&path, request.size_bytes, percent)
-                .map_err(Status::resource_exhausted)?,
+        let shared = (request.format && request.keep_free_percent > 0).then(|| request.clone());
+        let size_bytes = if shared.is_some() {
+            0
+        } else {
+            request.size_bytes
         };
         let format = request.format.then(|| FormatRequest {
             size_bytes: (size_bytes > 0).then_some(size_bytes),
@@ -148,6 +155,10 @@ impl StorageDaemon for AdminService {
         let (id, object) = (request.request_id, request.path);
         let daemon = Arc::clone(&self.daemon);
         let added = run_to_completion(async move {
+            if let Some(request) = shared {
+                let created = on_own_thread(move || shared_file::create(&request)).await?;
+                created.map_err(Status::resource_exhausted)?;
+            }
             let report = daemon.add_disk(&path, format, labels).await;
             let report = report.map_err(|error| status_of(&error));
             record("AddDisk", &caller, &id, &object, &report);

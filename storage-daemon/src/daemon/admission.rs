@@ -95,7 +95,7 @@ impl Daemon {
         let mut is_told = false;
         loop {
             // Somebody else may have written to it meanwhile.
-            let (superblock, secret) = identity(path).await?;
+            let (superblock, secret) = identity(&self.source(path).await).await?;
             let owned = path.to_owned();
             if superblock.disk != disk {
                 return Err(DiskError::Replaced { path: owned, disk });

@@ -88,7 +88,7 @@ impl Daemon {
                 if let Ok(found) = &found {
                     path.clone_from(found);
                 }
-                let is_known = found.is_err() || can_be_read(&path).await;
+                let is_known = found.is_err() || can_be_read(&self.source(&path).await).await;
                 if !self.is_missing(&path).await {
                     return;
                 }
@@ -106,6 +106,7 @@ impl Daemon {
         if is_listed && disks.get(path).is_none_or(Slot::is_missing) {
             let slot = Slot {
                 failure: Some(error.to_string()),
+                host: disks.remove(path).and_then(|slot| slot.host),
                 ..Slot::default()
             };
             disks.insert(path.to_owned(), slot);
@@ -113,7 +114,7 @@ impl Daemon {
     }
 
     /// Whether a disk is in the list, and was not opened.
-    async fn is_missing(&self, path: &Path) -> bool {
+    pub(super) async fn is_missing(&self, path: &Path) -> bool {
         let disks = self.disks.lock().await;
         disks.get(path).is_some_and(Slot::is_missing)
     }

@@ -5,6 +5,7 @@
 //! - A disk that cannot be served stays listed with its error, and does not affect the others.
 
 mod admission;
+mod host_files;
 mod identity;
 mod labels;
 mod missing;
@@ -53,6 +54,8 @@ struct Slot {
     /// Its superblock has this one at least since it is open.
     generation: u64,
     handle: Option<Arc<DiskHandle>>,
+    /// `None` for a device.
+    host: Option<host_files::Watched>,
     failure: Option<String>,
     labels: BTreeMap<String, String>,
 }
@@ -87,6 +90,7 @@ pub struct Daemon {
     /// See `identity`.
     instance_key: Vec<u8>,
     is_duplicate: AtomicBool,
+    has_scratch_disks: bool,
     admin_address: SocketAddr,
     metadata: Members,
     cluster: OnceCell<ClusterId>,
@@ -115,6 +119,7 @@ impl Daemon {
             node: file.node(),
             instance_key: identity::instance_key(&config.data_dir),
             is_duplicate: AtomicBool::new(identity::marker(&config.data_dir).exists()),
+            has_scratch_disks: false,
             config,
             admin_address,
             metadata,
@@ -247,6 +252,7 @@ impl Daemon {
             tokio::spawn(async move { daemon.serve_when_there(&path, missing::PAUSE).await });
         }
         tokio::spawn(Arc::clone(self).reopen_failed_disks(reopen::PAUSE));
+        tokio::spawn(Arc::clone(self).watch_host_files());
         let daemon = Arc::clone(self);
         tokio::spawn(async move { daemon.refuse_foreign_disks().await });
     }
@@ -260,7 +266,14 @@ impl Daemon {
                     path: path.to_owned(),
                 });
             }
-            disks.insert(path.to_owned(), Slot::default());
+            let host = disks.remove(path).and_then(|slot| slot.host);
+            disks.insert(
+                path.to_owned(),
+                Slot {
+                    host,
+                    ..Slot::default()
+                },
+            );
         }
         let outcome = self.open_disk(path).await;
         if let Err(error) = &outcome {
@@ -287,8 +300,10 @@ impl Daemon {
             let port = entry.and_then(|entry| entry.port);
             (port, file.labels(path, superblock.disk))
         };
+        let host = self.hold(path).await?;
+        let writes = host.as_ref().map(|file| file.tracker()).unwrap_or_default();
         let config = DiskThreadConfig {
-            path: path.to_owned(),
+            path: self.source(path).await,
             listen: SocketAddr::new(self.config.data_listen.ip, port.unwrap_or(0)),
             local_sockets: self.config.local_sockets.clone(),
             tls: self.config.tls.clone(),
@@ -303,7 +318,8 @@ impl Daemon {
             trust: self.file.lock().await.trust(),
             failure_note: Some(self.failure_note(superblock.disk)),
         };
-        let handle = Arc::new(blocking(path, move || DiskHandle::start(config)).await?);
+        let handle =
+            Arc::new(blocking(path, move || DiskHandle::start_tracked(config, writes)).await?);
         let labels = labels::with_media(path, told);
         let mut state = handle.state();
         let served = Arc::clone(&handle);
@@ -431,6 +447,7 @@ impl Daemon {
         }
         let listen = self.config.data_listen;
         let listed = self.file.lock().await.add(path, listen, labels)?;
+        self.release_if_replaced(path).await;
         let served = self.serve_added(path).await;
         match served {
             Ok(disk) => {
@@ -580,20 +597,20 @@ impl Daemon {
         }
     }
 
-    /// Stops every disk cleanly.
+    /// Stops every disk cleanly, and restores disk files that are missing.
     pub async fn stop_all(&self) {
-        let slots: Vec<Slot> = std::mem::take(&mut *self.disks.lock().await)
-            .into_values()
-            .collect();
-        let mut stopping = Vec::new();
-        for handle in slots.into_iter().filter_map(|s| s.handle) {
-            stopping.push(tokio::spawn(async move { handle.stop().await }));
-        }
-        for task in stopping {
-            if task.await.is_err() {
+        let slots = std::mem::take(&mut *self.disks.lock().await);
+        let stopping = slots.into_iter().map(|(path, slot)| async move {
+            if let Some(handle) = slot.handle.clone()
+                && tokio::spawn(async move { handle.stop().await })
+                    .await
+                    .is_err()
+            {
                 tracing::error!("stopping a disk panicked");
             }
-        }
+            self.restore_at_exit(&path, &slot).await;
+        });
+        futures::future::join_all(stopping).await;
     }
 }
 

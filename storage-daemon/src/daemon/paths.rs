@@ -84,7 +84,7 @@ impl Daemon {
     /// # Errors
     /// Something else is there, and the disk nowhere.
     pub(super) async fn place(&self, path: &Path, asked: &mut Asked) -> Result<PathBuf, DiskError> {
-        let here = identity(path).await;
+        let here = identity(&self.source(path).await).await;
         let found = here.as_ref().map_or(DiskId::NIL, |(s, _)| s.disk);
         let disk = {
             let file = self.file.lock().await;
@@ -147,7 +147,7 @@ impl Daemon {
     /// # Errors
     /// It is no disk of ours, can be served at another path, or is an old copy of one that is gone.
     pub(super) async fn take(&self, path: &Path) -> Result<Superblock, DiskError> {
-        let (superblock, secret) = match identity(path).await {
+        let (superblock, secret) = match identity(&self.source(path).await).await {
             Err(DiskError::NotFormatted { path }) => {
                 let file = self.file.lock().await;
                 let mut entries = file.disks().iter();
@@ -234,7 +234,10 @@ impl Daemon {
             let disks = self.disks.lock().await;
             disks.get(path).is_some_and(|slot| slot.serves(disk))
         };
-        is_served || identity(path).await.is_ok_and(|(s, _)| s.disk == disk)
+        // A deleted file is newer than any copy of it.
+        is_served
+            || self.holds_deleted(path, disk).await
+            || identity(path).await.is_ok_and(|(s, _)| s.disk == disk)
     }
 
     /// Ends what is left of a disk at a path where it is not any more.
@@ -244,6 +247,7 @@ impl Daemon {
             if slot.disk == disk && !slot.serves(disk) {
                 let failure = "the disk has moved to another path".to_owned();
                 handle = slot.handle.take();
+                slot.host = None;
                 (slot.disk, slot.failure) = (DiskId::NIL, Some(failure));
             }
         };

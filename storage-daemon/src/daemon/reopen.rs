@@ -6,6 +6,7 @@
 //!   does not get through it, and stays failed.
 //! - Only the same disk is reopened, and only if its failure is recorded durably.
 //! - The pause doubles with each failure, so that a dying disk disturbs its volumes rarely.
+//!   It stays short for a file whose file system is full, which is no fault of the disk.
 //! - A disk that was removed or added by hand meanwhile is left alone.
 
 use std::collections::BTreeMap;
@@ -24,6 +25,7 @@ use crate::error::DiskError;
 /// The first pause after a failure, and the interval between attempts.
 pub(super) const PAUSE: Duration = Duration::from_secs(10);
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
+const FULL_PAUSE_MAX: Duration = Duration::from_secs(40);
 /// A disk that has not failed for this long starts again with the first pause.
 const FORGIVEN_AFTER: Duration = Duration::from_secs(24 * 3600);
 
@@ -36,7 +38,7 @@ struct Failure {
 
 impl Slot {
     /// The failure of a disk that had a thread.
-    fn thread_failure(&self) -> Option<String> {
+    pub(super) fn thread_failure(&self) -> Option<String> {
         match &*self.handle.as_ref()?.state().borrow() {
             DiskState::Failed { message, .. } => Some(message.clone()),
             _ => None,
@@ -59,7 +61,12 @@ impl Daemon {
                 {
                     continue;
                 }
-                let pause = last.map_or(first_pause, |last| PAUSE_MAX.min(last.pause * 2));
+                let longest = if slot.lacks_host_space() {
+                    FULL_PAUSE_MAX
+                } else {
+                    PAUSE_MAX
+                };
+                let pause = last.map_or(first_pause, |last| longest.min(last.pause * 2));
                 let (daemon, owned) = (Arc::clone(&self), path.clone());
                 let reopening = tokio::spawn(async move {
                     tokio::time::sleep(pause).await;
@@ -83,6 +90,8 @@ impl Daemon {
     async fn reopen_failed(&self, path: &Path, disk: DiskId, interval: Duration) {
         let mut pause = interval;
         while self.is_down(path).await {
+            // The failure cannot be recorded without it.
+            self.restore_data_dir().await;
             if self.may_reopen(path, disk).await && self.close_failed(path).await {
                 match self.serve_disk(path).await {
                     Ok(_) => return tracing::info!(%disk, "reopened a disk that had failed"),
@@ -101,7 +110,7 @@ impl Daemon {
     }
 
     async fn may_reopen(&self, path: &Path, disk: DiskId) -> bool {
-        let (owned, note) = (path.to_owned(), self.failure_note(disk));
+        let (owned, note) = (self.source(path).await, self.failure_note(disk));
         let check = move || -> Result<bool, DiskError> {
             let is_same = disk_file::identity(&owned)?.0.disk == disk;
             Ok(is_same && boot::record_failure(&note).is_ok())

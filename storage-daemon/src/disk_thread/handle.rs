@@ -23,6 +23,7 @@ use super::event_loop::DiskThread;
 use super::messages::{Control, DiskState, DiskThreadConfig};
 use crate::engine::{AdminReply, AdminRequest};
 use crate::error::DiskError;
+use crate::host_file::WriteTracker;
 
 /// Administrative requests that may wait for a disk's thread.
 const CONTROL_QUEUE: usize = 64;
@@ -62,6 +63,14 @@ impl DiskHandle {
     /// # Errors
     /// If the file cannot be opened, or no reactor can start.
     pub fn start(config: DiskThreadConfig) -> Result<Self, DiskError> {
+        Self::start_tracked(config, WriteTracker::default())
+    }
+
+    /// Likewise, for a file that may have to be copied while it is served.
+    pub(crate) fn start_tracked(
+        config: DiskThreadConfig,
+        writes: WriteTracker,
+    ) -> Result<Self, DiskError> {
         let (path, failure_note) = (config.path.clone(), config.failure_note.clone());
         let failed = |message: String| DiskError::Thread {
             path: path.clone(),
@@ -84,6 +93,7 @@ impl DiskHandle {
                         let _ = ready.send(Err(error));
                     }
                     Ok(mut thread) => {
+                        thread.writes = writes;
                         let _ = ready.send(Ok(thread.waker()));
                         thread.run(&receiver);
                     }

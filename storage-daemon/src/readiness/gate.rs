@@ -57,6 +57,16 @@ impl Findings {
         }
     }
 
+    /// Looks for a missing disk file on any node, whose daemon the update would restart later.
+    pub(super) fn check_disk_files(&mut self, all: &[pb::Disk]) {
+        if let Some(disk) = all.iter().find(|d| d.file_missing && d.replica_count > 0) {
+            let (path, node) = (&disk.path, &disk.node_name);
+            self.add(true, || {
+                format!("disk file {path} of {node} is not restored yet")
+            });
+        }
+    }
+
     /// Compares this process's disks with those that the metadata cluster lists for the node. The
     /// cluster's view alone is not enough: it may still describe the previous process.
     pub(super) fn check_disks(&mut self, local: &[LocalDisk], registered: &[pb::Disk]) {

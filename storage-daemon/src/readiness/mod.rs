@@ -117,12 +117,14 @@ async fn collect(daemon: &Daemon) -> Result<Findings, Status> {
         incarnation: report.incarnation,
         failure: report.failure,
     });
-    let list_disks = daemon.metadata().call(|mut client| {
-        let node_id = daemon.node().to_vec();
-        async move { client.list_disks(pb::ListDisksRequest { node_id }).await }
+    let list_disks = daemon.metadata().call(|client| {
+        let mut client = client.max_decoding_message_size(PAGE_BYTES_MAX);
+        async move { client.list_disks(pb::ListDisksRequest::default()).await }
     });
-    let disks = list_disks.await?.disks;
+    let mut disks = list_disks.await?.disks;
     let mut findings = Findings::default();
+    findings.check_disk_files(&disks);
+    disks.retain(|disk| disk.node_id == daemon.node().0);
     findings.check_disks(&local.collect::<Vec<_>>(), &disks);
     let mut page_token = String::new();
     while !findings.is_blocked() {

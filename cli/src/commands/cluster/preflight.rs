@@ -6,6 +6,7 @@
 //! - `--force` never permits a release that cannot run the cluster.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use ashlar_platform::feature_level;
 use ashlar_proto::rpc::metadata as pb;
@@ -15,6 +16,9 @@ use serde::Serialize;
 use crate::commands::Context;
 use crate::error::{CliError, Result};
 use crate::output::Output;
+
+/// How long a rollback waits for the list of disks.
+const DISKS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The operation to check. Run it with the `ashlar` of the release that is to be installed.
 #[derive(Subcommand, Debug)]
@@ -68,13 +72,29 @@ pub async fn run(
             let mut context = context?;
             release.check(&context.metadata.cluster().await?)?;
             let disks = context.metadata.disks().await?;
+            check_disk_files(&disks)?;
             check_replicas(&context.metadata.volumes().await?, &disks)?;
             "every replica is in sync"
         }
         PreflightCommand::Upgrade { release, .. } | PreflightCommand::Rollback { release } => {
-            match async { context?.metadata.cluster().await }.await {
-                Ok(cluster) => {
+            let query = async {
+                let mut context = context?;
+                context
+                    .metadata
+                    .cluster()
+                    .await
+                    .map(|cluster| (context, cluster))
+            };
+            match query.await {
+                Ok((mut context, cluster)) => {
                     release.check(&cluster)?;
+                    // Without a quorum there is no list, and the rollback may be the repair.
+                    if matches!(command, PreflightCommand::Rollback { .. })
+                        && let Ok(Ok(disks)) =
+                            tokio::time::timeout(DISKS_TIMEOUT, context.metadata.disks()).await
+                    {
+                        check_disk_files(&disks)?;
+                    }
                     "this release can run the cluster; replicas were not checked"
                 }
                 Err(error) => {
@@ -114,6 +134,20 @@ impl Release {
             _ => Ok(()),
         }
     }
+}
+
+fn check_disk_files(disks: &[pb::Disk]) -> Result<()> {
+    let Some(disk) = disks.iter().find(|d| d.file_missing && d.replica_count > 0) else {
+        return Ok(());
+    };
+    Err(CliError::unavailable(format!(
+        "disk file {} of {} was deleted or replaced: restarting its storage daemon could lose its \
+         replicas",
+        disk.path, disk.node_name
+    ))
+    .hint(
+        "wait until the daemon has restored the file; `ashlar cluster status` shows any obstacle",
+    ))
 }
 
 fn check_replicas(volumes: &[pb::Volume], disks: &[pb::Disk]) -> Result<()> {

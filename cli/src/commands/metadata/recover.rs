@@ -187,7 +187,7 @@ type Listed = Vec<(daemon_pb::DiskInfo, Vec<daemon_pb::ReplicaInfo>)>;
 async fn look_at(metadata: &Metadata, address: &str) -> Result<Listed> {
     let mut daemon = metadata.daemon(address).await?;
     let failed = |status: tonic::Status| CliError::from_status("list replicas", &status);
-    let request = daemon_pb::GetStatusRequest {};
+    let request = daemon_pb::GetStatusRequest::default();
     let status = daemon.get_status(request).await.map_err(failed)?;
     let mut disks = Vec::new();
     for info in status.into_inner().disks {

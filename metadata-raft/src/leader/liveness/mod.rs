@@ -12,6 +12,7 @@
 pub(crate) mod client_levels;
 pub(crate) mod client_trouble;
 pub mod data_paths;
+pub(crate) mod hosts;
 pub(crate) mod layers;
 pub(crate) mod node_identity;
 pub(crate) mod outages;
@@ -33,6 +34,7 @@ use ashlar_proto::ids::{ClientId, DiskId, NodeId, VolumeId};
 use self::client_levels::ClientLevels;
 use self::client_trouble::ClientTrouble;
 use self::data_paths::DataPaths;
+use self::hosts::Host;
 use self::layers::DiskLayers;
 use self::node_identity::Owners;
 use self::outages::{Outages, Subject};
@@ -127,6 +129,7 @@ pub struct Liveness {
     /// The daemon that owns each node id.
     pub(crate) owners: Owners,
     pub(crate) data_paths: DataPaths,
+    pub(crate) hosts: BTreeMap<NodeId, Host>,
     pub(crate) client_trouble: ClientTrouble,
     pub(crate) outages: Outages,
     pub(crate) unknown_replicas: UnknownReplicas,
@@ -340,6 +343,7 @@ impl Liveness {
         self.nodes.remove(&node);
         self.attachers.remove(&node);
         self.speaks.remove(&node);
+        self.hosts.remove(&node);
         self.tickets.forget(node);
         self.owners.forget(node);
         self.data_paths.forget(node);
@@ -571,6 +575,11 @@ impl DiskView for View<'_> {
 
     fn is_doubted(&self, disk: DiskId) -> bool {
         self.evidence(disk) == Evidence::Doubted
+    }
+
+    fn must_evacuate(&self, disk: DiskId) -> bool {
+        self.disk_file(disk)
+            .is_some_and(|file| file.missing && !file.restore_error.is_empty())
     }
 
     fn has_lost_data(&self, disk: DiskId, volume: VolumeId) -> bool {

@@ -191,6 +191,10 @@ fn places(state: &State, view: &dyn DiskView, disk: DiskId) -> u32 {
     most.saturating_sub(u32::try_from(volumes).unwrap_or(u32::MAX))
 }
 
+fn is_schedulable(state: &State, view: &dyn DiskView, disk: DiskId) -> bool {
+    state.disk_service(disk) == Service::InUse && !view.must_evacuate(disk)
+}
+
 fn is_present(state: &State, view: &dyn DiskView, disk: DiskId) -> bool {
     view.alive(disk) && state.disk_departure(disk) != Some(Departure::Approved)
 }
@@ -203,16 +207,14 @@ pub(super) fn candidates<'a>(
 ) -> Vec<Candidate<'a>> {
     let disks = state.disks();
     disks
-        .filter(|d| is_present(state, view, d.id) && state.disk_service(d.id) == Service::InUse)
+        .filter(|d| is_present(state, view, d.id) && is_schedulable(state, view, d.id))
         .filter_map(|disk| Candidate::new(state, view, spec, disk))
         .collect()
 }
 
 /// The schedulable disks of a pool, including offline ones.
 fn schedulable<'a>(state: &'a State, view: &dyn DiskView, spec: &PoolSpec) -> Vec<Candidate<'a>> {
-    let disks = state
-        .disks()
-        .filter(|d| state.disk_service(d.id) == Service::InUse);
+    let disks = state.disks().filter(|d| is_schedulable(state, view, d.id));
     disks
         .filter_map(|disk| Candidate::new(state, view, spec, disk))
         .collect()
@@ -232,7 +234,7 @@ fn bound_disks(candidates: &mut Vec<Candidate<'_>>, used: &BTreeSet<DiskId>) {
 /// Whether new replicas may be placed on a disk, as far as that does not depend on what they are.
 pub fn takes_replicas(state: &State, view: &dyn DiskView, disk: &Disk) -> bool {
     view.alive(disk.id)
-        && state.disk_service(disk.id) == Service::InUse
+        && is_schedulable(state, view, disk.id)
         && is_below(view.used_bytes(disk.id), disk.capacity_bytes, FULL_PERCENT)
 }
 

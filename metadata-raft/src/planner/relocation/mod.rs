@@ -1,9 +1,9 @@
 //! Selection of replicas to move to other disks.
 //!
 //! A disk is *lost* if it has failed or its node has been offline for the replacement time; the
-//! caller decides. A disk is *draining* on an operator's request (`model::drain`). Moves follow the
-//! same rules as manual ones. The new replica is rebuilt (R7), and the old one is removed once no
-//! out-of-sync replica needs it.
+//! caller decides. A disk is *draining* on an operator's request (`model::drain`), or while its
+//! file cannot be restored (F4). Moves follow the same rules as manual ones. The new replica is
+//! rebuilt (R7), and the old one is removed once no out-of-sync replica needs it.
 //!
 //! Invariants:
 //! - The order is: lost disks and `last_replica`, targets without space or without a disk, draining
@@ -173,7 +173,15 @@ pub fn plan(
     kept: impl Fn(VolumeId) -> bool,
     mut balancing: Option<&mut Balancing>,
 ) -> MovePlan {
-    let draining: BTreeSet<_> = state.draining().filter(|d| !lost(*d)).collect();
+    let evacuated = state
+        .disks()
+        .map(|d| d.id)
+        .filter(|d| view.must_evacuate(*d));
+    let draining: BTreeSet<_> = state
+        .draining()
+        .chain(evacuated)
+        .filter(|d| !lost(*d))
+        .collect();
     let unfit = |disk| lost(disk) || draining.contains(&disk);
     let all_lost: Vec<_> = state.disks().map(|d| d.id).filter(|d| lost(*d)).collect();
     let mut failed = spread::failed_moves(state, view, unfit);

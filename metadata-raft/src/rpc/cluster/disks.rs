@@ -114,6 +114,7 @@ fn disk_message(state: &State, disk: &Disk, view: &View<'_>) -> pb::Disk {
         labels: disk.labels.clone().into_iter().collect(),
         alive: view.alive(disk.id),
         failed: report.failed,
+        file_missing: view.is_file_missing(disk.id),
         unreachable: view.unreachable_for(disk.id).is_some(),
         replica_count: usage.replicas,
         provisioned_bytes: usage.provisioned_bytes,

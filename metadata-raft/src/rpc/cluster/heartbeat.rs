@@ -13,6 +13,7 @@ use crate::consensus::fault::Fault;
 use crate::context::Context;
 use crate::leader::liveness::DiskReport;
 use crate::leader::liveness::data_paths::{self, Probe};
+use crate::leader::liveness::hosts::Host;
 use crate::leader::liveness::node_identity::is_registered;
 use crate::leader::liveness::replica_gc::{Answers, answer_number, garbage, volume_bytes};
 use crate::leader::ticket_issuer::trust;
@@ -95,6 +96,8 @@ pub(crate) async fn heartbeat(
         if record.is_some() {
             let mut liveness = cx.leader.liveness();
             liveness.owners.count_heartbeat(node, instance.is_some());
+            let host = Host::of(&request, state.disks_of(node));
+            liveness.hosts.insert(node, host);
         }
         // A cluster that awaits recovery lacks the lost cluster's keys, whose tickets are still in
         // use.

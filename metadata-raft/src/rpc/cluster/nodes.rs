@@ -177,7 +177,12 @@ fn node_message(node: &Node, view: &View<'_>) -> pb::Node {
     let age = view.liveness.age(view.now, node.id);
     let silence = view.liveness.absence(view.now, node.id).unwrap_or_default();
     let (speaks_level, release) = view.liveness.speaks(node.id).cloned().unwrap_or_default();
+    let host = view.host(node.id);
     pb::Node {
+        io_backend: host.map(|h| h.io_backend.clone()).unwrap_or_default(),
+        io_backend_reason: host
+            .map(|h| h.io_backend_reason.clone())
+            .unwrap_or_default(),
         silence_ms: u64::try_from(silence.as_millis()).unwrap_or(u64::MAX),
         speaks_level,
         release,

@@ -107,6 +107,9 @@ pub(super) struct Serve {
     /// Limit the total rebuild traffic to each disk, such as 100MiB/s. 0 means unlimited.
     #[arg(long, value_name = "SIZE", value_parser = size::rate_argument, default_value = "0")]
     rebuild_bandwidth: u64,
+    /// Do not warn about disk files on tmpfs or with copy-on-write, because their data is disposable.
+    #[arg(long, env = "ASHLAR_SCRATCH_DISKS", value_parser = ashlar_platform::boolean::parse)]
+    scratch_disks: bool,
 }
 
 #[derive(Args)]
@@ -205,6 +208,7 @@ pub(super) fn serve(mut arguments: Serve) -> anyhow::Result<()> {
         arguments.metrics,
         arguments.readiness,
         arguments.discovery,
+        arguments.scratch_disks,
     ));
     runtime.shutdown_timeout(THREADS_TIMEOUT);
     outcome
@@ -215,6 +219,7 @@ async fn run(
     observed_at: Option<SocketAddr>,
     probes: Readiness,
     discovery: Discovery,
+    has_scratch_disks: bool,
 ) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -235,7 +240,8 @@ async fn run(
         .with_context(|| format!("cannot listen on {}", config.admin_listen))?;
     let admin_address = listener.local_addr()?;
     tracing::info!(node = %file.node(), name = config.node_name, admin = %admin_address, "starting");
-    let daemon = Arc::new(Daemon::new(config, file, metadata, admin_address));
+    let daemon = Daemon::new(config, file, metadata, admin_address);
+    let daemon = Arc::new(daemon.with_scratch_disks(has_scratch_disks));
 
     if let Some((observer, _)) = &observed {
         observe(&daemon, observer);

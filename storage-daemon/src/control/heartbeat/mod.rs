@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ashlar_platform::level;
+use ashlar_platform::reactor::backend;
 use ashlar_proto::identity_conflict::IdentityConflict;
 use ashlar_proto::ids::DiskId;
 use ashlar_proto::rpc::metadata::{
@@ -157,6 +158,9 @@ async fn send_heartbeat(
         claim_only: false,
         probes: Some(orders.prober.report()),
         accepts_backup_role: true,
+        io_backend: backend::selected().backend().name().to_owned(),
+        io_backend_reason: backend::selected().reason().to_owned(),
+        disk_files: daemon.disk_files().await,
         answer: Some(last.number),
         speaks_level: level::spoken(),
         release: level::RELEASE.to_owned(),

@@ -27,6 +27,7 @@ pub(super) const REFUSED_PAUSE: Duration = Duration::from_secs(5);
 struct RegisteredDisk {
     address: String,
     incarnation: u64,
+    generation: u64,
     capacity_bytes: u64,
     labels: BTreeMap<String, String>,
 }
@@ -113,6 +114,7 @@ impl Registration {
             let wanted = RegisteredDisk {
                 address: report.address.clone(),
                 incarnation: report.incarnation,
+                generation: report.generation,
                 capacity_bytes: report.status.store.capacity_bytes,
                 labels: report.labels.clone(),
             };

@@ -47,6 +47,7 @@ use crate::engine::{
     PeerId,
 };
 use crate::error::DiskError;
+use crate::host_file::{WriteTracker, is_out_of_space};
 use crate::store::{Job, Pressure, Store, StoreCommand, StoreEvent, StoreIdentity};
 
 /// How long a stopping thread still sends what it has answered.
@@ -119,6 +120,8 @@ pub(super) struct DiskThread {
     /// The listener whose clients speak TLS.
     secure_listener: Option<ListenerId>,
     data_tls: bool,
+    /// Dropped before the reactor, which holds the lock of the file.
+    pub(super) writes: WriteTracker,
     reactor: Reactor,
     disk: DiskIndex,
     probe: Probe,
@@ -192,6 +195,7 @@ impl DiskThread {
             tls: config.tls,
             secure_listener: None,
             data_tls: config.data_tls,
+            writes: WriteTracker::default(),
             reactor,
             disk,
             probe: Probe::default(),
@@ -305,6 +309,7 @@ impl DiskThread {
             }
             Event::Disk { completion, .. } => {
                 self.probe.watchdog.completed(completion.token);
+                self.writes.completed(completion.token);
                 self.step(EngineEvent::Disk(completion));
             }
             Event::Sent { .. } | Event::Released { .. } | Event::Woken => {}
@@ -458,9 +463,13 @@ impl DiskThread {
                 }
             }
             EngineCommand::Disk(command) => {
+                self.writes.submitted(&command);
                 match self.reactor.disk_cached(self.disk, command) {
                     // Within the same round: its answer leaves with the others.
-                    Ok(completion) => self.follow_ups.push_back(EngineEvent::Disk(completion)),
+                    Ok(completion) => {
+                        self.writes.completed(completion.token);
+                        self.follow_ups.push_back(EngineEvent::Disk(completion));
+                    }
                     Err(command) => {
                         self.probe.watchdog.submitted(&command);
                         self.reactor.disk(self.disk, command);
@@ -543,8 +552,12 @@ impl DiskThread {
     }
 
     fn fail(&mut self, message: String) {
+        let remedy = match is_out_of_space(&message) {
+            true => "free space in the storage below it, and it is reopened",
+            false => "it is reopened once it works again, or else replace it",
+        };
         tracing::error!(path = %self.path.display(), message,
-            "disk failed and is not served; it is reopened once it works again, or else replace it");
+            "disk failed and is not served; {remedy}");
         self.publish.send_modify(|state| {
             let served = match state {
                 DiskState::Serving { identity, address } => Some((*identity, *address)),

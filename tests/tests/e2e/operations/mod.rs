@@ -1,6 +1,7 @@
 //! Cluster administration and upgrades.
 
 mod departures;
+mod disk_files;
 mod disks;
 mod drain;
 mod full_member;
