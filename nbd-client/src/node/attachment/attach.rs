@@ -280,7 +280,9 @@ impl Attachments {
             Kind::Loop => {
                 let loop_paths = self.loop_paths(claim.volume);
                 let (read_only, block_size) = (record.read_only, record.block_size);
-                blocking(move || loopdev::attach(&loop_paths, read_only, block_size)).await?
+                let shared = record.shared;
+                blocking(move || loopdev::attach(&loop_paths, read_only, block_size, shared))
+                    .await?
             }
         };
         claim.change(|a| {

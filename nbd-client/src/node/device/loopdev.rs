@@ -11,6 +11,7 @@
 //! Invariants:
 //! - A loop device is changed, or a process killed, only if it refers to the volume's file.
 //! - A loop device is recovered only with connections from a handover.
+//! - A multi-attach volume bypasses the file's page cache, which would hide other nodes' writes.
 
 use std::fs;
 use std::io;
@@ -216,7 +217,12 @@ fn start(paths: &LoopPaths, read_only: bool) -> io::Result<Child> {
 ///
 /// # Errors
 /// If a program is missing, or fails.
-pub fn attach(paths: &LoopPaths, read_only: bool, block_size: u32) -> Result<u32, LoopError> {
+pub fn attach(
+    paths: &LoopPaths,
+    read_only: bool,
+    block_size: u32,
+    shared: bool,
+) -> Result<u32, LoopError> {
     static_dev::provide_fuse_node()
         .and_then(|()| static_dev::provide_loop_nodes())
         .map_err(|error| LoopError::Command(error.to_string()))?;
@@ -257,6 +263,9 @@ pub fn attach(paths: &LoopPaths, read_only: bool, block_size: u32) -> Result<u32
     if read_only {
         losetup.arg("--read-only");
     }
+    if shared {
+        losetup.arg("--direct-io=on");
+    }
     let outcome = run("losetup", "create a loop device", losetup.arg(paths.file()));
     let output = match outcome {
         Ok(output) => output,
@@ -266,10 +275,18 @@ pub fn attach(paths: &LoopPaths, read_only: bool, block_size: u32) -> Result<u32
         }
     };
     let device = String::from_utf8_lossy(&output.stdout);
-    let index = device.trim().strip_prefix("/dev/loop");
-    index
-        .and_then(|i| i.parse().ok())
-        .ok_or_else(|| LoopError::Output(format!("unexpected losetup output {device:?}")))
+    let index = index_of(Path::new(device.trim()))
+        .ok_or_else(|| LoopError::Output(format!("unexpected losetup output {device:?}")))?;
+    // A kernel that cannot do direct I/O falls back silently.
+    let mode = fs::read_to_string(format!("/sys/block/loop{index}/loop/dio"));
+    if shared && !mode.is_ok_and(|mode| mode.trim() == "1") {
+        detach(paths, Some(index))?;
+        return Err(LoopError::Command(
+            "multi-attach needs direct I/O, which this kernel's loop devices lack on FUSE; use NBD"
+                .into(),
+        ));
+    }
+    Ok(index)
 }
 
 /// Takes the loop device and the file down, as far as they are there. One that is mounted goes with its last user.

@@ -112,7 +112,7 @@ impl Host {
     /// No process holds the mappings open, so the kernel would let either node remove both.
     fn share_encrypted_block_volume(&mut self) {
         let claim = self.claim("shared", "--param encryption=luks2", "--block --mode rwx");
-        let reader = format!("{claim} --pod reader --readonly");
+        let reader = format!("{claim} --pod reader --readonly --context multiAttach=true");
         let targets = [1, 2].map(|node| self.on(node, &format!("csi up {claim}")));
         let view = self.on(2, &format!("csi up {reader}"));
         let read = |target: &str| format!("{READ} if={target} | tr -d '\\0'");
