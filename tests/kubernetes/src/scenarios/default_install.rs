@@ -9,8 +9,8 @@ use crate::process::wait_until;
 use crate::release::Release;
 use crate::workload::{Writer, pinned};
 
-const REGISTRY: &str = "--set=image.registry=ghcr.io/ashlar-storage";
-const NODES: [Node; 3] = [Node(1), Node(2), Node(3)];
+pub(super) const REGISTRY: &str = "--set=image.registry=ghcr.io/ashlar-storage";
+pub(super) const NODES: [Node; 3] = [Node(1), Node(2), Node(3)];
 const FILE_SYSTEM_MIB: u64 = 3072;
 
 /// Lets Ashlar use a control node, with a small file system for its disk file.

@@ -3,6 +3,7 @@
 //! Times are printed, never asserted.
 
 mod backups;
+mod container_nodes;
 mod default_install;
 mod drain_guard;
 mod features;
@@ -12,6 +13,7 @@ mod mirroring;
 mod move_claim;
 mod node_pool;
 mod pod_failover;
+mod policies;
 mod resources;
 mod rollout_gate;
 mod rwx_failover;
@@ -39,6 +41,7 @@ pub enum Scenario {
     ManyNodes,
     Shutdown,
     Resources,
+    Policies,
     Features,
     Snapshots,
     MoveClaim,
@@ -51,6 +54,7 @@ pub enum Scenario {
     ReplaceNodes,
     ReplaceNodesOperatorKilled,
     DefaultInstall,
+    ContainerNodes,
     Tutorial,
     Manifest,
 }
@@ -74,7 +78,9 @@ impl Scenario {
             | Self::ReimageNodes
             | Self::ReplaceNodes
             | Self::ReplaceNodesOperatorKilled => Setup::NodePool,
-            Self::DefaultInstall | Self::Tutorial | Self::Manifest => Setup::NoRelease,
+            Self::DefaultInstall | Self::ContainerNodes | Self::Tutorial | Self::Manifest => {
+                Setup::NoRelease
+            }
             _ => Setup::Mixed,
         }
     }
@@ -88,6 +94,7 @@ impl Scenario {
             Self::ManyNodes => many_nodes::run(release),
             Self::Shutdown => shutdown::run(release),
             Self::Resources => resources::run(release),
+            Self::Policies => policies::run(release),
             Self::Features => features::run(release),
             Self::Snapshots => snapshots::run(release),
             Self::MoveClaim => move_claim::run(release),
@@ -100,6 +107,7 @@ impl Scenario {
             Self::ReplaceNodes => node_pool::replace(release, false),
             Self::ReplaceNodesOperatorKilled => node_pool::replace(release, true),
             Self::DefaultInstall => default_install::run(release),
+            Self::ContainerNodes => container_nodes::run(release),
             Self::Tutorial => tutorial::run(release),
             Self::Manifest => manifest::run(release),
         }
