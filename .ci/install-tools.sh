@@ -11,12 +11,12 @@
 set -eu
 
 demo="fio libnbd-bin qemu-utils"
-test="$demo python3-libnbd e2fsprogs cryptsetup-bin openssl ca-certificates curl unzip zstd"
+test="$demo python3-libnbd e2fsprogs xfsprogs cryptsetup-bin openssl ca-certificates curl unzip zstd"
 lint="shellcheck python3-venv"
 images="buildah debootstrap binutils"
 kubernetes="$images user-mode-linux busybox kmod iproute2 iptables nftables e2fsprogs openssl procps python3-yaml"
 kubernetes="$kubernetes crun containernetworking-plugins dropbear-bin openssh-client systemd dbus postgresql-15"
-all="$test $images $lint dpkg-dev g++ tini strace nbd-client btrfs-progs xfsprogs user-mode-linux qemu-system-x86 busybox kmod iproute2 iptables nftables util-linux nfs-common nfs-kernel-server nfs-ganesha nfs-ganesha-vfs postgresql postgresql-contrib python3-yaml chromium bzip2"
+all="$test $images $lint dpkg-dev g++ tini strace nbd-client btrfs-progs user-mode-linux qemu-system-x86 busybox kmod iproute2 iptables nftables util-linux nfs-common nfs-kernel-server nfs-ganesha nfs-ganesha-vfs postgresql postgresql-contrib python3-yaml chromium bzip2"
 
 skipped() {
     echo "SKIPPED $1" >&2
