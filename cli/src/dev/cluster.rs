@@ -430,7 +430,8 @@ impl DevCluster {
     /// Waits until a leader is known, and every daemon that runs is alive in the metadata with its disks. A new cluster has the feature
     /// level of its release then: until it does, it refuses limits, shared volumes and more.
     pub async fn wait_ready(&self, timeout: Duration) -> Result<()> {
-        let deadline = Instant::now() + timeout;
+        let begun = Instant::now();
+        let deadline = begun + timeout;
         let mut missing = "the metadata".to_owned();
         while Instant::now() < deadline {
             for name in self.state.spec.names() {
@@ -438,7 +439,7 @@ impl DevCluster {
                     return Err(self.ended_early(name));
                 }
             }
-            match self.what_is_missing().await {
+            match self.what_is_missing(begun).await {
                 Ok(None) => return Ok(()),
                 Ok(Some(what)) => missing = what,
                 Err(e) => missing = e.message,
@@ -478,7 +479,7 @@ impl DevCluster {
         .hint(format!("full log: {}", log.display()))
     }
 
-    async fn what_is_missing(&self) -> Result<Option<String>> {
+    async fn what_is_missing(&self, begun: Instant) -> Result<Option<String>> {
         let mut metadata = self.metadata(Duration::from_secs(2))?;
         let cluster = metadata.cluster().await?;
         if cluster.leader_id == 0 {
@@ -490,11 +491,17 @@ impl DevCluster {
                 cluster.feature_level
             )));
         }
+        // The leader presumes a known node alive for a while, so only a new heartbeat counts.
+        let waited = begun.elapsed();
+        let is_online = |node: &pb::Node| {
+            let age = Duration::from_millis(node.last_heartbeat_age_ms);
+            node.alive && (self.is_new || node.speaks_level > 0 && age < waited)
+        };
         let nodes = metadata.nodes().await?;
         let disks = metadata.disks().await?;
         for daemon in 1..=self.state.spec.daemons {
             let name = format!("node-{daemon}");
-            let Some(node) = nodes.iter().find(|n| n.name == name && n.alive) else {
+            let Some(node) = nodes.iter().find(|n| n.name == name && is_online(n)) else {
                 return Ok(Some(format!("{name} is not online yet")));
             };
             let alive = disks
