@@ -13,6 +13,8 @@ if [ "$suite" = long ] || [ "${ASHLAR_LONG:-}" = true ]; then
     suite=long profile=long
     export ASHLAR_LONG=true
 fi
+# These suites run enough clusters to repay the optimizer.
+[ "$suite" = quick ] || export CARGO_PROFILE_DEV_OPT_LEVEL=${CARGO_PROFILE_DEV_OPT_LEVEL:-1}
 # /tmp is often a small tmpfs.
 TMPDIR=${TMPDIR:-/var/tmp}
 if [ "$suite" = quick ]; then disk_gib=5; else disk_gib=14; fi
@@ -152,6 +154,6 @@ ASHLAR_NODE_KERNEL=6.12 step linux-6.12 nextest --profile long --test-threads 1 
 ASHLAR_IO_BACKEND=epoll step epoll nextest --profile long data::chaos:: data::crashes:: kernel::devices:: \
     kernel::discards:: a_hung_disk
 AT_ONCE=$(nproc) step fuzz .ci/fuzz.sh run
-step api .ci/check-api.sh
+step api env -u CARGO_PROFILE_DEV_OPT_LEVEL .ci/check-api.sh
 step kubernetes make kubernetes
 step smoke-release smoke "$target/release"
