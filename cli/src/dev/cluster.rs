@@ -495,7 +495,7 @@ impl DevCluster {
         let waited = begun.elapsed();
         let is_online = |node: &pb::Node| {
             let age = Duration::from_millis(node.last_heartbeat_age_ms);
-            node.alive && (self.is_new || node.speaks_level > 0 && age < waited)
+            node.alive && (self.is_new || age < waited)
         };
         let nodes = metadata.nodes().await?;
         let disks = metadata.disks().await?;
