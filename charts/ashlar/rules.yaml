@@ -172,6 +172,7 @@ groups:
       - alert: AshlarDiskFileMissing
         expr: >-
           max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarDiskFileMissing"}) > 0
+        for: 0m
         labels: { severity: critical }
         annotations:
           runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarDiskFileMissing.md"
