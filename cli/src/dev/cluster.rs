@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use ashlar_platform::identity::{Identity, Tls};
 use ashlar_proto::access::Role;
+use ashlar_proto::rpc::daemon::GetStatusRequest;
 use ashlar_proto::rpc::metadata as pb;
 use rustix::process::Signal;
 
@@ -430,8 +431,7 @@ impl DevCluster {
     /// Waits until a leader is known, and every daemon that runs is alive in the metadata with its disks. A new cluster has the feature
     /// level of its release then: until it does, it refuses limits, shared volumes and more.
     pub async fn wait_ready(&self, timeout: Duration) -> Result<()> {
-        let begun = Instant::now();
-        let deadline = begun + timeout;
+        let deadline = Instant::now() + timeout;
         let mut missing = "the metadata".to_owned();
         while Instant::now() < deadline {
             for name in self.state.spec.names() {
@@ -439,7 +439,7 @@ impl DevCluster {
                     return Err(self.ended_early(name));
                 }
             }
-            match self.what_is_missing(begun).await {
+            match self.what_is_missing().await {
                 Ok(None) => return Ok(()),
                 Ok(Some(what)) => missing = what,
                 Err(e) => missing = e.message,
@@ -479,7 +479,7 @@ impl DevCluster {
         .hint(format!("full log: {}", log.display()))
     }
 
-    async fn what_is_missing(&self, begun: Instant) -> Result<Option<String>> {
+    async fn what_is_missing(&self) -> Result<Option<String>> {
         let mut metadata = self.metadata(Duration::from_secs(2))?;
         let cluster = metadata.cluster().await?;
         if cluster.leader_id == 0 {
@@ -491,23 +491,21 @@ impl DevCluster {
                 cluster.feature_level
             )));
         }
-        // The leader presumes a known node alive for a while, so only a new heartbeat counts.
-        let waited = begun.elapsed();
-        let is_online = |node: &pb::Node| {
-            let age = Duration::from_millis(node.last_heartbeat_age_ms);
-            node.alive && (self.is_new || age < waited)
-        };
         let nodes = metadata.nodes().await?;
         let disks = metadata.disks().await?;
         for daemon in 1..=self.state.spec.daemons {
             let name = format!("node-{daemon}");
-            let Some(node) = nodes.iter().find(|n| n.name == name && is_online(n)) else {
+            let Some(node) = nodes.iter().find(|n| n.name == name && n.alive) else {
                 return Ok(Some(format!("{name} is not online yet")));
             };
-            let alive = disks
+            let mut alive = disks
                 .iter()
                 .filter(|d| d.node_id == node.node_id && d.alive)
                 .count();
+            // The leader counts a known disk as alive before a restarted daemon has opened it.
+            if !self.is_new {
+                alive = alive.min(open_disks(&metadata, &node.admin_address).await?);
+            }
             if alive < self.state.spec.disks_per_daemon as usize {
                 return Ok(Some(format!("{name} has {alive} disks so far")));
             }
@@ -523,6 +521,16 @@ impl DevCluster {
             .await
             .ok()
     }
+}
+
+/// The number of disks that the daemon at `address` serves.
+async fn open_disks(metadata: &Metadata, address: &str) -> Result<usize> {
+    let mut daemon = metadata.daemon(address).await?;
+    let status = daemon.get_status(GetStatusRequest::default()).await;
+    let status = status.map_err(|status| CliError::from_status("list disks", &status))?;
+    let mut disks = status.into_inner().disks;
+    disks.retain(|disk| !disk.failed && !disk.cluster_id.is_empty());
+    Ok(disks.len())
 }
 
 fn disk_path(directory: &Path, daemon: u32, disk: u32) -> PathBuf {
