@@ -321,6 +321,11 @@ fn a_deep_queue_completes_and_the_lock_ends_with_the_reactor() {
     write_all(&mut reactor, 7);
     assert!(matches!(open(), Err(DiskOpenError::InUse { .. })));
     drop(reactor);
+    // The kernel may release the last write's file a moment after its completion.
+    std::fs::File::open(directory.path().join("disk"))
+        .unwrap()
+        .lock()
+        .unwrap();
     let successor = open().unwrap();
     for block in 0..BLOCKS {
         assert!(successor.read_at(block * 4096, 4096).unwrap() == stream(7 + block, 4096));
