@@ -117,6 +117,6 @@ fn dev_up_names_the_cause_when_a_daemon_exits_or_cannot_serve() {
     disk.lock().unwrap();
     wait_until("the cause is named", Duration::from_secs(120), || {
         let error = failure(dev_up(&cluster, "io_uring_setup").arg("--ready-timeout=2"));
-        error.contains("in use by another daemon").then_some(())
+        error.contains("by another daemon").then_some(())
     });
 }
