@@ -15,9 +15,12 @@ if [ "$suite" = long ] || [ "${ASHLAR_LONG:-}" = true ]; then
 fi
 # These suites run enough clusters to repay the optimizer.
 [ "$suite" = quick ] || export CARGO_PROFILE_DEV_OPT_LEVEL=${CARGO_PROFILE_DEV_OPT_LEVEL:-1}
-# /tmp is often a small tmpfs.
-TMPDIR=${TMPDIR:-/var/tmp}
-if [ "$suite" = quick ]; then disk_gib=5; else disk_gib=14; fi
+if [ "$suite" = quick ]; then
+    # On a laptop, /tmp is often a small tmpfs.
+    TMPDIR=${TMPDIR:-/var/tmp} disk_gib=5
+else
+    TMPDIR=${TMPDIR:-/tmp} disk_gib=14
+fi
 .ci/check-machine.sh 5 "$TMPDIR" $disk_gib
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 PATH=$target/dev-tools/bin:$PATH:/usr/sbin:/sbin
