@@ -29,6 +29,8 @@ pub const PROGRAMS: &[&str] = &[
 const QEMU: &str = "qemu-system-x86_64";
 /// Kernel parameters under it. The timer check fails on a busy host, and mitigations cost time.
 const QEMU_PARAMETERS: &str = "console=ttyS0 no_timer_check mitigations=off";
+/// It only ends a hang. An emulated boot takes about 20 s of CPU time, and other tests compete for it.
+const BOOT_LIMIT: Duration = Duration::from_secs(600);
 
 /// The kernel of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -284,25 +286,32 @@ impl Node {
             commands: 0,
         };
         let ready = node.share.join("ready");
-        wait_until("the node boots", Duration::from_secs(180), || {
+        wait_until("the node boots", BOOT_LIMIT, || {
             if let Ok(Some(status)) = node.child.try_wait() {
                 panic!("the node ended ({status}): {}", node.console());
             }
-            ready.exists().then_some(())
+            let is_ready = ready.exists();
+            // Each time, because user-mode Linux starts its own session during the boot.
+            node.raise_cpu_share();
+            is_ready.then_some(())
         });
-        node.raise_cpu_share();
         node
     }
 
     /// With autogroup scheduling, a whole node would get as much CPU as a single daemon, and
     /// its programs would run into their time-outs. This triples its share.
     fn raise_cpu_share(&self) {
-        // The kernel is the child of `unshare`, and user-mode Linux starts its own session.
-        let kernel = run_ok("pgrep", &["-P", &self.child.id().to_string()]);
-        let group = PathBuf::from(format!("/proc/{}/autogroup", kernel.trim()));
-        if let Err(error) = std::fs::write(&group, "-5") {
-            println!("the node keeps its CPU share: {}: {error}", group.display());
+        if let Some(kernel) = self.kernel() {
+            // Without autogroup scheduling, the file is absent and nothing needs raising.
+            let _ = std::fs::write(format!("/proc/{kernel}/autogroup"), "-5");
         }
+    }
+
+    /// The kernel is the child of `unshare`, which is the child that this process started.
+    fn kernel(&self) -> Option<rustix::process::Pid> {
+        let id = self.child.id();
+        let children = std::fs::read_to_string(format!("/proc/{id}/task/{id}/children")).ok()?;
+        rustix::process::Pid::from_raw(children.split_whitespace().next()?.parse().ok()?)
     }
 
     fn console(&self) -> String {
@@ -390,14 +399,9 @@ impl Node {
         self.signal(rustix::process::Signal::CONT);
     }
 
-    /// The kernel is the child of `unshare`, which is the child that this process started.
     fn signal(&self, signal: rustix::process::Signal) {
-        let id = self.child.id();
-        let path = format!("/proc/{id}/task/{id}/children");
-        let children = std::fs::read_to_string(path).expect("the node runs");
-        let kernel = children.split_whitespace().next().expect("a kernel");
-        let kernel = rustix::process::Pid::from_raw(kernel.parse().expect("a number"));
-        rustix::process::kill_process(kernel.expect("a process"), signal).expect("signalled");
+        let kernel = self.kernel().expect("the node runs");
+        rustix::process::kill_process(kernel, signal).expect("signalled");
     }
 
     /// Cuts the node's power.
