@@ -56,8 +56,11 @@ pub fn require() -> Result<(), DeviceError> {
     }
     provide_node("misc", Path::new(CONTROL_PATH))?;
     Control::open().map(drop).map_err(|error| {
-        let why = format!("cannot open {CONTROL_PATH}: {error}. Run `modprobe ublk_drv`");
-        DeviceError::NoUblk(why)
+        let remedy = match error.kind() {
+            std::io::ErrorKind::NotFound => "Run `modprobe ublk_drv`",
+            _ => "Allow this process that device and io_uring",
+        };
+        DeviceError::NoUblk(format!("cannot open {CONTROL_PATH}: {error}. {remedy}"))
     })
 }
 
