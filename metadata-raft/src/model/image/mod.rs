@@ -64,7 +64,7 @@ pub enum ImageError {
     Inconsistent(String),
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Record {
     Cluster(ClusterId),
     Node(Node),

@@ -4,6 +4,7 @@ mod attachments;
 mod images;
 mod planted;
 mod random;
+mod released;
 mod replicas;
 mod volumes;
 

@@ -1,6 +1,7 @@
 //! Commands that grant and revoke access to volumes.
 
 pub(super) mod eviction;
+pub(super) mod exploration;
 mod handover;
 pub(super) mod maintenance;
 pub(super) mod publications;

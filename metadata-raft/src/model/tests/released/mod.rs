@@ -1,0 +1,5 @@
+//! What releases have fixed: the bytes of commands and records, and the effect of each command.
+
+mod bytes;
+mod histories;
+mod rules;
