@@ -398,27 +398,6 @@ fn a_volume_has_at_most_a_thousand() {
     assert_eq!(restored.indexes, m.state.indexes);
 }
 
-/// Written by the program as it was before snapshots.
-#[test]
-fn an_image_of_the_version_before_is_read() {
-    let image: &[u8] = include_bytes!("../../../../testdata/image-v2.bin");
-    assert_eq!(image[..4], [2, 0, 0, 0]);
-    let mut state = State::read_image(&mut &image[..]).unwrap();
-    let volume = state.volume(VOLUME).unwrap();
-    assert_eq!(volume.epoch, Epoch(1));
-    assert_eq!(volume.publications["node-1"], AttachMode::Exclusive);
-    assert_eq!(list(volume), (0, 0, vec![]));
-    assert!(!volume.hidden);
-    assert_eq!(state.volume_by_name("two").unwrap().labels["a"], "b");
-    assert!(state.answers.iter().any(|r| r.kind == 10));
-    let command = Command {
-        request: key(1 << 100),
-        operation: reserve(1, "s"),
-    };
-    apply(&mut state, &command).unwrap();
-    assert!(state.volume(VOLUME).unwrap().is_snapshot_pending());
-}
-
 #[test]
 fn only_what_concerns_lists_changes_their_generation() {
     let mut m = Machine::with_volume(4, 3);

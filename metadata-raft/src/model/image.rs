@@ -7,9 +7,6 @@
 //! Invariants: a record is at most [`RECORD_BYTES_MAX`] long, trailing bytes and an unknown version are
 //! refused; derived indexes are rebuilt, and every volume is checked.
 
-mod v1;
-mod v2;
-
 use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -35,7 +32,7 @@ use super::trash::TrashEntry;
 use super::volume::{Attachment, Volume};
 use super::{State, check_state};
 
-/// Version of the form; older ones are read by an upgrade, newer ones refused.
+/// Version of the form. Every release has written this one.
 pub const IMAGE_VERSION: u32 = 3;
 /// Longest record. The largest things that requests can make have to fit (a volume with as many readers as it may have, whose names are as
 /// long as they may be, takes 1.3 MiB): a state that cannot be written, or read again, stops every member.
@@ -115,19 +112,10 @@ fn config() -> bincode::config::Configuration<
 
 /// A record of a known version as this program has it, and the bytes that it took.
 pub(super) fn decode(version: u32, bytes: &[u8]) -> Result<(Record, usize), ImageError> {
-    Ok(match version {
-        v1::IMAGE_VERSION => {
-            let (old, used): (v1::Record, usize) =
-                bincode::serde::decode_from_slice(bytes, config())?;
-            (old.upgrade().upgrade(), used)
-        }
-        v2::IMAGE_VERSION => {
-            let (old, used): (v2::Record, usize) =
-                bincode::serde::decode_from_slice(bytes, config())?;
-            (old.upgrade(), used)
-        }
-        _ => bincode::serde::decode_from_slice(bytes, config())?,
-    })
+    if version != IMAGE_VERSION {
+        return Err(ImageError::Version(version));
+    }
+    Ok(bincode::serde::decode_from_slice(bytes, config())?)
 }
 
 impl State {
@@ -294,7 +282,7 @@ impl State {
         let mut word = [0_u8; 4];
         input.read_exact(&mut word)?;
         let version = u32::from_le_bytes(word);
-        if !(v1::IMAGE_VERSION..=IMAGE_VERSION).contains(&version) {
+        if version != IMAGE_VERSION {
             return Err(ImageError::Version(version));
         }
         let inconsistent = |what: &str| ImageError::Inconsistent(what.to_owned());
