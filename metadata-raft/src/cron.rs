@@ -7,15 +7,12 @@ use jiff::{Timestamp, Zoned};
 
 use crate::model::validate::TEXT_BYTES_MAX;
 
-/// The feature level from which all members read time zones and steps without a range (`0/6`).
-const EXTENSIONS_LEVEL: u32 = 4;
-
 /// The due times of a schedule.
 #[derive(Debug)]
 pub struct Times {
     cron: Cron,
     zone: TimeZone,
-    level: u32,
+    is_extended: bool,
 }
 
 impl Times {
@@ -46,13 +43,13 @@ impl Times {
         Ok(Self {
             cron,
             zone: zone.unwrap_or(TimeZone::UTC),
-            level: if is_basic { 1 } else { EXTENSIONS_LEVEL },
+            is_extended: !is_basic,
         })
     }
 
-    /// The feature level that the expression needs.
-    pub fn level(&self) -> u32 {
-        self.level
+    /// Whether it has a time zone or a step without a range (`0/6`).
+    pub fn is_extended(&self) -> bool {
+        self.is_extended
     }
 
     /// The first due time after a time.
@@ -143,13 +140,17 @@ mod tests {
 
     #[test]
     fn only_new_syntax_needs_a_feature_level() {
-        for (text, level) in [
-            ("*/5 0-23/6 * * MON", 1),
-            ("@daily", 1),
-            ("0 0/6 * * *", 4),
-            ("TZ=UTC 0 3 * * *", 4),
+        for (text, is_extended) in [
+            ("*/5 0-23/6 * * MON", false),
+            ("@daily", false),
+            ("0 0/6 * * *", true),
+            ("TZ=UTC 0 3 * * *", true),
         ] {
-            assert_eq!(Times::parse(text).unwrap().level(), level, "{text}");
+            assert_eq!(
+                Times::parse(text).unwrap().is_extended(),
+                is_extended,
+                "{text}"
+            );
         }
     }
 

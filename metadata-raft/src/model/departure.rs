@@ -17,9 +17,6 @@ use super::command::{Answer, Response};
 use super::image::Record;
 use super::refusal::Refusal;
 
-/// First feature level with departures and orphaned disks.
-pub(crate) const LEVEL: u32 = 5;
-
 /// How far the removal of a node has come. Stored: only append variants.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]

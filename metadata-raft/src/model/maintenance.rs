@@ -1,26 +1,14 @@
 //! Maintenance: which volumes a storage daemon attaches because no client writes to them
 //! (docs/internals/rebuild.md).
 
-use super::State;
 use super::volume::Volume;
-
-/// The feature level from which on daemons care for volumes that have readers.
-const BESIDE_READERS: u32 = 2;
-
-/// The feature level from which every volume without a primary gets maintenance, and any
-/// unreachable primary can be evicted.
-const UNRESTRICTED: u32 = 5;
+use super::{Feature, State};
 
 impl State {
-    /// Whether publications, multi-attach clients and unfinished reverts allow maintenance.
-    pub(crate) fn maintains_every_volume(&self) -> bool {
-        self.level().0 >= UNRESTRICTED
-    }
-
     /// Whether a storage daemon may attach the volume: it has data, and no client writes to it.
     pub fn may_be_cared_for(&self, volume: &Volume) -> bool {
         let is_read = !volume.readers.is_empty();
-        self.is_quiet(volume) && (!is_read || self.cares_beside_readers())
+        self.is_quiet(volume) && (!is_read || self.supports(Feature::MaintenanceBesideReaders))
     }
 
     /// Whether a volume needs a maintenance attachment for a rebuild. A volume that was never
@@ -29,16 +17,12 @@ impl State {
         self.is_quiet(volume) && volume.is_behind()
     }
 
-    /// Whether a volume has data and no writer. Below [`UNRESTRICTED`], it also must not expect one,
+    /// Whether a volume has data and no writer. Below level 5, it also must not expect one,
     /// unless that is an evicted client (R11).
     fn is_quiet(&self, volume: &Volume) -> bool {
-        let is_eligible = self.maintains_every_volume() || self.absent(volume.id).is_some();
+        let is_eligible =
+            self.supports(Feature::UnrestrictedMaintenance) || self.absent(volume.id).is_some();
         volume.is_quiet() || (is_eligible && volume.is_left_to_care() && volume.has_content())
-    }
-
-    /// Whether one may do so beside readers (R10). Members of the first release apply the same log, and would refuse it.
-    pub(super) fn cares_beside_readers(&self) -> bool {
-        self.level().0 >= BESIDE_READERS
     }
 
     /// Whether a storage daemon is to hold the volume, as nobody else does.

@@ -14,6 +14,7 @@ mod command;
 mod dedup;
 mod departure;
 mod drain;
+mod feature;
 mod floors;
 mod image;
 mod indexes;
@@ -47,7 +48,6 @@ pub use self::apply::apply;
 pub use self::apply::force_promote::Promotion;
 pub(crate) use self::apply::force_promote::already_in_sync;
 pub use self::apply::groups::FirstSplit;
-pub(crate) use self::apply::handover::HANDOVER_LEVEL;
 pub use self::apply::migration::Migration;
 pub(crate) use self::apply::no_such_pool;
 pub use self::apply::publications::attacher_id;
@@ -56,16 +56,16 @@ pub use self::cluster::{
     Disk, Domain, FailureDomain, FlattenPolicy, Labels, Node, Part, Pool, PoolSpec, Service,
     ZONE_LABEL,
 };
-pub(crate) use self::command::REPLACE_NODE_LEVEL;
 pub use self::command::{
     Answer, Attacher, ChangeReplicas, CloneVolume, Command, CommitSnapshot, CreateVolume, EndScrub,
     LabelVolume, LeaveSharing, LimitsChange, ModifyVolume, MoveGroups, NewSnapshot, OpenVolume,
     Operation, PromoteReplica, PromotedPart, ReplicaChange, RequestKey, ReserveSnapshots, Response,
-    SPLIT_LEVEL, SaveScrub, ShareVolume,
+    SaveScrub, ShareVolume,
 };
 pub use self::dedup::{RecentAnswers, Remembered};
 pub use self::departure::Departure;
-pub(crate) use self::departure::LEVEL as DEPARTURE_LEVEL;
+pub(crate) use self::feature::Feature;
+pub use self::feature::SPLIT_LEVEL;
 pub use self::floors::Floors;
 pub use self::image::{IMAGE_VERSION, ImageError};
 use self::indexes::VolumeIndexes;
@@ -407,7 +407,7 @@ impl State {
         }
         self.floors.follow(&next, before.is_none());
         if let Some(before) = before {
-            if self.level().0 >= rebuilt::LEVEL {
+            if self.supports(Feature::RebuiltReplicas) {
                 self.rebuilt.follow(&before, &next);
             }
             self.follow_handover(&before, &next);

@@ -10,9 +10,6 @@ use ashlar_proto::ids::{DiskId, ReplicaState, VolumeId};
 use super::image::Record;
 use super::volume::Volume;
 
-/// The feature level from which they are recorded.
-pub(super) const LEVEL: u32 = 3;
-
 /// Their disks, by volume.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Rebuilt(BTreeMap<VolumeId, BTreeSet<DiskId>>);

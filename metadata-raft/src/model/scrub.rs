@@ -8,15 +8,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_proto::ids::VolumeId;
+use ashlar_proto::scrub::ScrubCheckpoint;
 pub use ashlar_proto::scrub::ScrubCounts;
-use ashlar_proto::scrub::{CHECKPOINT_LEVEL, ScrubCheckpoint};
 use serde::{Deserialize, Serialize};
 
 use super::apply::volume::not_current;
 use super::command::{Answer, EndScrub, Response, SaveScrub};
 use super::refusal::Refusal;
 use super::volume::Volume;
-use super::{State, validate};
+use super::{Feature, State, validate};
 
 /// The scrubs of a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
@@ -116,7 +116,7 @@ impl State {
     /// Where the running scrub resumes; `None`: none is running, or the feature level is too low.
     pub fn scrub_checkpoint(&self, volume: VolumeId) -> Option<ScrubCheckpoint> {
         let saved = self.scrubs.checkpoints.get(&volume).copied();
-        (self.scrubs.is_running(volume) && self.level().0 >= CHECKPOINT_LEVEL)
+        (self.scrubs.is_running(volume) && self.supports(Feature::ScrubCheckpoints))
             .then(|| saved.unwrap_or_default())
     }
 

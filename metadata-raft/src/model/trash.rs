@@ -17,9 +17,6 @@ use super::refusal::Refusal;
 use super::volume::Volume;
 use super::{State, validate};
 
-/// First feature level with the trash.
-pub(super) const LEVEL: u32 = 4;
-
 const RETENTION_DAYS_MAX: u64 = 3650;
 
 /// A volume's time in the trash, by the leader's clock.

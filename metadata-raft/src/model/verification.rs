@@ -17,11 +17,6 @@ pub struct Verification {
     pub(crate) problem: String,
 }
 
-impl Verification {
-    /// First feature level that records them.
-    pub(crate) const LEVEL: u32 = 5;
-}
-
 impl State {
     pub(crate) fn verification(&self, schedule: ScheduleId) -> Option<&Verification> {
         self.verifications.get(&schedule)

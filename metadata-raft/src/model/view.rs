@@ -1,16 +1,16 @@
 //! The state as the messages of `metadata.proto`, for the service and for the simulator.
 
-use ashlar_proto::floor::{self, Floor};
+use ashlar_proto::floor::Floor;
 use ashlar_proto::ids::{DiskId, NodeId, ReplicaState};
 use ashlar_proto::rpc::metadata as pb;
 
-use super::State;
 use super::apply::force_promote::Promotion;
 use super::apply::sharing::{Sharer, Sharing};
 use super::cluster::{Disk, FailureDomain, FlattenPolicy, Pool, PoolSpec, ZONE_LABEL};
 use super::mirror::MirrorRole;
 use super::snapshot::{Snapshot, SnapshotState};
 use super::volume::{AttachMode, Attachment, Format, FormatState, Parent, Replica, Source, Volume};
+use super::{Feature, State};
 
 /// A volume.
 pub fn volume(state: &State, volume: &Volume) -> pb::Volume {
@@ -108,7 +108,7 @@ pub fn volume(state: &State, volume: &Volume) -> pb::Volume {
         }),
         idle_since_unix_ms: state.idle_since(volume.id).unwrap_or(0),
         sharing: state.sharing(volume.id).map(sharing),
-        floor: (state.level().0 >= floor::LEVEL).then(|| {
+        floor: (state.supports(Feature::Floors)).then(|| {
             state
                 .floors()
                 .of(volume.id)

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_proto::ids::{ClientId, Epoch, ReplicaState, VolumeId};
 
 use super::{DiskView, offline_rebuild};
-use crate::model::{AttachMode, Group, Operation, Replica, State, Volume};
+use crate::model::{AttachMode, Feature, Group, Operation, Replica, State, Volume};
 
 /// Holders that one round is about.
 pub const ROUND_MAX: usize = 100;
@@ -49,7 +49,7 @@ pub fn plan(
     let behind = behind.filter_map(|id| state.volume(id));
     let is_evictable = |mode| {
         mode == AttachMode::Lasting
-            || (mode == AttachMode::Exclusive && state.maintains_every_volume())
+            || (mode == AttachMode::Exclusive && state.supports(Feature::UnrestrictedMaintenance))
     };
     let scrubbed = state.scrubbing().filter_map(|id| state.volume(id));
     let mut found = BTreeMap::new();
@@ -94,7 +94,7 @@ pub(crate) fn plan_detaches(
     is_silent: impl Fn(ClientId) -> bool,
     is_stalled: impl Fn(VolumeId) -> bool,
 ) -> Vec<(VolumeId, ClientId)> {
-    if !state.maintains_every_volume() {
+    if !state.supports(Feature::UnrestrictedMaintenance) {
         return Vec::new();
     }
     // Only its store knows whether a replica is suspect. A new incarnation is a precondition.

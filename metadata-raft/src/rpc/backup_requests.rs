@@ -2,14 +2,14 @@
 
 use std::time::Instant;
 
-use ashlar_proto::backup_request::LEVEL;
 use ashlar_proto::ids::SnapshotId;
 use ashlar_proto::rpc::metadata as pb;
 use tonic::Status;
 
 use super::convert;
-use crate::consensus::fault::Fault;
+use crate::consensus::fault::{Fault, refusal_status};
 use crate::context::Context;
+use crate::model::Feature;
 
 pub(crate) async fn request_backup(
     cx: &Context,
@@ -37,12 +37,10 @@ pub(super) fn submit(
     cx: &Context,
     request: pb::BackupRequest,
 ) -> Result<Option<pb::BackupRunResult>, Status> {
-    let level = cx.consensus.state().level().0;
-    if level < LEVEL {
-        return Err(Status::failed_precondition(format!(
-            "backup requests need feature level {LEVEL}, but the cluster is at level {level}; \
-             finish the upgrade first"
-        )));
-    }
+    let supported = cx
+        .consensus
+        .state()
+        .require(Feature::BackupRequests, "a backup request");
+    supported.map_err(refusal_status)?;
     cx.leader.backup_runs().request(request, Instant::now())
 }

@@ -15,8 +15,8 @@ use crate::consensus::fault::{Fault, refusal_status};
 use crate::context::Context;
 use crate::cron::Times;
 use crate::model::{
-    BackupTarget, Command, KEEP_MAX, Operation, Outcome, Run, Schedule, ScheduleId, State, Target,
-    UpdateSchedule, no_such_schedule, validate,
+    BackupTarget, Command, Feature, KEEP_MAX, Operation, Outcome, Run, Schedule, ScheduleId, State,
+    Target, UpdateSchedule, no_such_schedule, validate,
 };
 
 pub(crate) async fn create_schedule(
@@ -145,15 +145,16 @@ fn one_schedule(cx: &Context, name: &str) -> Result<pb::Schedule, Fault> {
 
 /// An older leader would silently never run a schedule whose expression it cannot parse.
 fn check_level(cx: &Context, cron: &str) -> Result<(), Status> {
-    let needed = Times::parse(cron).map_or(0, |times| times.level());
-    let level = cx.consensus.state().level().0;
-    if level >= needed {
+    if !Times::parse(cron).is_ok_and(|times| times.is_extended()) {
         return Ok(());
     }
-    Err(Status::failed_precondition(format!(
-        "cron: time zones and steps such as 0/6 need feature level {needed}, but the cluster is \
-         at level {level}; finish the upgrade first"
-    )))
+    let (state, subject) = (
+        cx.consensus.state(),
+        "cron: a time zone or a step such as 0/6",
+    );
+    state
+        .require(Feature::CronExtensions, subject)
+        .map_err(refusal_status)
 }
 
 /// Validates the class schedules among a new volume's labels (J10).
@@ -174,12 +175,8 @@ pub(crate) fn check_class_schedules(
                 "the number to keep must be between 1 and {KEEP_MAX}"
             )));
         }
-        if cx.consensus.state().level().0 < class_schedule::LEVEL {
-            return Err(Status::failed_precondition(format!(
-                "{label}: needs feature level {}; finish the upgrade first",
-                class_schedule::LEVEL
-            )));
-        }
+        let supported = cx.consensus.state().require(Feature::ClassSchedules, label);
+        supported.map_err(refusal_status)?;
     }
     Ok(())
 }

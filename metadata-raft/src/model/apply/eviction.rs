@@ -12,10 +12,10 @@ use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{ClientId, Epoch, NodeId, VolumeId};
 
 use super::volume::{Purpose, not_current};
-use crate::model::State;
 use crate::model::command::{Answer, OpenVolume, Response};
 use crate::model::refusal::Refusal;
 use crate::model::volume::{AttachMode, Attachment, Volume};
+use crate::model::{Feature, State};
 
 impl State {
     /// The client that was set aside and may come back to a volume, with what it was granted.
@@ -64,7 +64,7 @@ impl State {
             return Err(not_current(volume, client, epoch));
         }
         let mut next = Volume::clone(volume);
-        if self.maintains_every_volume()
+        if self.supports(Feature::UnrestrictedMaintenance)
             && next
                 .holder
                 .as_ref()

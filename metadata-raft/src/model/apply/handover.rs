@@ -15,9 +15,6 @@ use crate::model::State;
 use crate::model::command::Response;
 use crate::model::volume::{AttachMode, Attachment, Volume};
 
-/// First feature level with [`crate::model::Operation::CloseToReturn`].
-pub(crate) const HANDOVER_LEVEL: u32 = 5;
-
 impl State {
     pub(in crate::model) fn close_to_return(
         &mut self,

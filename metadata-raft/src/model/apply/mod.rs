@@ -28,10 +28,7 @@ use super::dedup::Remembered;
 use super::drain::no_such_node;
 use super::mirror::MirrorChange;
 use super::refusal::Refusal;
-use super::{Change, State, validate};
-
-/// The feature level from which removed disks stay cordoned.
-const REMEMBERS_REMOVED: u32 = 2;
+use super::{Change, Feature, State, validate};
 
 /// Volumes up to which debug builds check the whole state after each apply.
 #[cfg(debug_assertions)]
@@ -519,7 +516,7 @@ impl State {
         let is_rejected = !self.is_abandoned(id);
         self.topology.remove_disk(id);
         self.departures.orphaned.remove(&id);
-        if self.level().0 >= REMEMBERS_REMOVED && is_rejected {
+        if self.supports(Feature::DiskHistory) && is_rejected {
             self.topology.cordon_removed(id);
         }
         // What it still has to drop stays known: removed disks return, and only this tells what they had from volumes that metadata lost.

@@ -15,7 +15,7 @@ use crate::model::cluster::Node;
 use crate::model::command::{Answer, Attacher, Response};
 use crate::model::refusal::Refusal;
 use crate::model::volume::{AttachMode, Attachment, Format, FormatState, Volume};
-use crate::model::{State, validate};
+use crate::model::{Feature, State, validate};
 
 /// FNV-1a with 128 bits.
 const FNV_BASIS: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
@@ -262,7 +262,7 @@ impl State {
         if let Some(holder) = self.absent(id).or(volume.holder.as_ref())
             && volume.publications.is_empty()
             && !volume.is_read_in_care()
-            && !(holder.mode == AttachMode::Care && self.maintains_every_volume())
+            && !(holder.mode == AttachMode::Care && self.supports(Feature::UnrestrictedMaintenance))
             && !self.is_on(holder.node, name)
         {
             return Err(Refusal::precondition(format!(
@@ -295,7 +295,7 @@ impl State {
             staying.any(|name| self.is_on(holder.node, name))
         };
         // Beside sharers, or readers that may have left since, a daemon has the volume without a right that could end.
-        let beside = self.sharing(id).is_some() || self.cares_beside_readers();
+        let beside = self.sharing(id).is_some() || self.supports(Feature::MaintenanceBesideReaders);
         let cares = |h: &Attachment| h.mode == AttachMode::Care && beside;
         let ends_absence = self.absent(id).is_some_and(|a| !keeps(a));
         if next.holder.as_ref().is_some_and(|h| !keeps(h) && !cares(h)) {

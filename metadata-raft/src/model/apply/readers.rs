@@ -15,7 +15,7 @@ use super::volume::detach_text;
 use crate::model::command::{Answer, OpenVolume, Response};
 use crate::model::refusal::Refusal;
 use crate::model::volume::{AttachMode, Attachment, Volume};
-use crate::model::{State, validate};
+use crate::model::{Feature, State, validate};
 
 impl State {
     /// Whether a node that may attach a volume may open it exclusively.
@@ -82,7 +82,7 @@ impl State {
             client_name: open.client_name.clone(),
             mode: AttachMode::ReadOnly,
             epoch: since
-                .filter(|_| self.cares_beside_readers())
+                .filter(|_| self.supports(Feature::MaintenanceBesideReaders))
                 .unwrap_or(next.epoch),
         });
         Ok(Answer::Opened {

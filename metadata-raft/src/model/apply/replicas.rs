@@ -26,10 +26,7 @@ use ashlar_proto::ids::{DiskId, Epoch, GroupIndex, ReplicaState, VolumeId};
 use crate::model::command::{Answer, ChangeReplicas, ReplicaChange, Response};
 use crate::model::refusal::Refusal;
 use crate::model::volume::{Group, Replica, Volume};
-use crate::model::{State, validate};
-
-/// The feature level from which primaries and daemons resume a pull under a new epoch.
-const RESUME_LEVEL: u32 = 5;
+use crate::model::{Feature, State, validate};
 
 fn refused(volume: &Arc<Volume>, reason: impl Into<String>) -> Response {
     Ok(Answer::Changed {
@@ -121,7 +118,7 @@ impl State {
     /// Gives the rebuilds that were already running their epochs back, so that their pulls resume
     /// (docs/internals/rebuild.md, "Rebuilds across epochs").
     fn continue_rebuilds(&self, before: &Volume, next: &mut Volume) {
-        if self.level().0 < RESUME_LEVEL {
+        if !self.supports(Feature::RebuildsAcrossEpochs) {
             return;
         }
         for (group, former) in next.groups.iter_mut().zip(&before.groups) {

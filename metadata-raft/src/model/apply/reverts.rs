@@ -15,14 +15,11 @@ use ashlar_proto::ids::{ClientId, Epoch, SnapshotId, VolumeId};
 
 use super::snapshots::busy;
 use super::volume::{detach_text, not_current};
-use crate::model::State;
-use crate::model::command::{Answer, RESTORE_IN_PLACE_LEVEL, Response};
+use crate::model::command::{Answer, Response};
 use crate::model::refusal::Refusal;
 use crate::model::snapshot::SnapshotState;
 use crate::model::volume::{Attachment, Volume};
-
-/// The feature level from which on who reverts a volume is in nobody's way. Members of the first release apply the same log, and would refuse it.
-const GIVES_WAY: u32 = 2;
+use crate::model::{Feature, State};
 
 impl State {
     /// What to do about a volume that is being reverted, for people.
@@ -70,7 +67,7 @@ impl State {
     /// Who keeps others from reverting or deleting a volume. Who reverts it, or restores a backup to it, may be dead, and what it made of it so far is
     /// nobody's loss.
     pub(in crate::model) fn in_the_way<'a>(&'a self, volume: &'a Volume) -> Option<&'a Attachment> {
-        let is_begun = volume.reverting.is_some() && self.level().0 >= GIVES_WAY;
+        let is_begun = volume.reverting.is_some() && self.supports(Feature::InterruptibleReverts);
         let mut users = self.attachments(volume);
         users.find(|_| !is_begun && !volume.is_restoring())
     }
@@ -105,7 +102,7 @@ impl State {
         let volume = self.require_volume(id)?.clone();
         self.check_not_standby(&volume)?;
         let name = &volume.name;
-        let is_restore = snapshot.is_nil() && self.level().0 >= RESTORE_IN_PLACE_LEVEL;
+        let is_restore = snapshot.is_nil() && self.supports(Feature::RestoreInPlace);
         if !is_restore {
             self.check_may_revert_to(&volume, snapshot)?;
         }

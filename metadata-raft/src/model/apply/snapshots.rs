@@ -17,7 +17,7 @@ use crate::model::command::{Answer, CommitSnapshot, ReserveSnapshots, Response};
 use crate::model::refusal::Refusal;
 use crate::model::snapshot::{Snapshot, SnapshotState};
 use crate::model::volume::Volume;
-use crate::model::{State, validate};
+use crate::model::{Feature, State, validate};
 
 /// What cancelling pending snapshots changes.
 #[derive(Default)]
@@ -177,7 +177,7 @@ impl State {
             return Err(Refusal::precondition(self.unfinished(volume)));
         }
         if volume.holder.is_none() && !volume.is_at_rest() {
-            let advice = match self.maintains_every_volume() {
+            let advice = match self.supports(Feature::UnrestrictedMaintenance) {
                 true => "; try again then",
                 false => {
                     "; if the volume is published, attach and detach it instead. Then try again"

@@ -17,10 +17,10 @@ use ashlar_proto::limits::Limits;
 use super::sharing::Sharing;
 use super::snapshots::busy;
 use crate::model::cluster::{Disk, PoolSpec, Service};
-use crate::model::command::{Answer, CreateVolume, OpenVolume, Response, SPLIT_LEVEL};
+use crate::model::command::{Answer, CreateVolume, OpenVolume, Response};
 use crate::model::refusal::Refusal;
 use crate::model::volume::{AttachMode, Attachment, Replica, Volume, share_bytes};
-use crate::model::{State, validate};
+use crate::model::{Feature, State, validate};
 
 /// What a volume is opened for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -307,7 +307,7 @@ impl State {
         }
         let advice = if groups * 2 > validate::GROUPS_MAX {
             "add larger disks"
-        } else if self.level().0 < SPLIT_LEVEL {
+        } else if !self.supports(Feature::Splits) {
             "finish the upgrade (`ashlar cluster status`), after which a resize adds groups"
         } else {
             "create the clone at that size or less, then resize it, which adds groups"
@@ -389,7 +389,8 @@ impl State {
             Purpose::Care => self.require_replicas(open.volume)?,
         };
         // Publications, multi-attach clients and a revert all outlast this attachment.
-        let is_unrestricted = purpose == Purpose::Care && self.maintains_every_volume();
+        let is_unrestricted =
+            purpose == Purpose::Care && self.supports(Feature::UnrestrictedMaintenance);
         // For those who share the volume, and go on doing so (W12).
         let fences = is_unrestricted || (purpose == Purpose::Care && self.is_left_open(volume));
         // Beside those who read it, and go on doing so (R10).

@@ -14,38 +14,30 @@ mod volume;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use ashlar_proto::floor::{self, Floor};
+use ashlar_proto::floor::Floor;
 use ashlar_proto::ids::{
     ClientId, ClusterId, DiskId, Epoch, GroupIndex, MirrorId, NodeId, PointId, PoolId, SnapshotId,
     VolumeId,
 };
 use ashlar_proto::limits::Limits;
 use ashlar_proto::placement::Placement;
-use ashlar_proto::scrub;
 use ashlar_proto::ticket::PublicKey;
 use serde::{Deserialize, Serialize};
 
 pub use self::attachments::{Attacher, LeaveSharing, OpenVolume, ShareVolume};
 pub use self::replicas::{
-    ChangeReplicas, EndScrub, MoveGroups, PromoteReplica, PromotedPart, ReplicaChange, SPLIT_LEVEL,
-    SaveScrub,
+    ChangeReplicas, EndScrub, MoveGroups, PromoteReplica, PromotedPart, ReplicaChange, SaveScrub,
 };
 pub use self::snapshots::{CommitSnapshot, NewSnapshot, ReserveSnapshots};
 pub use self::volume::{CloneVolume, CreateVolume, LabelVolume, LimitsChange, ModifyVolume};
+use super::Feature;
 use super::cluster::{Disk, FlattenPolicy, Node, Part, Pool, PoolSpec, Service};
-use super::mirror::{self, MirrorChange};
+use super::mirror::MirrorChange;
 use super::recovery::RestoreStep;
 use super::refusal::Refusal;
 use super::schedule::{Outcome, Run, Schedule, ScheduleId, UpdateSchedule};
 use super::tickets::{Seed, TicketPolicy};
-use super::trash;
 use super::volume::{AttachMode, Format, Parent, Volume};
-
-/// First feature level with [`Operation::ReplaceNode`].
-pub(crate) const REPLACE_NODE_LEVEL: u32 = 5;
-
-/// First feature level at which [`Operation::BeginRevert`] accepts `NIL`, for a backup.
-pub(super) const RESTORE_IN_PLACE_LEVEL: u32 = 5;
 
 /// Identifies a request: a retry with the same id gets the same answer.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -494,7 +486,9 @@ impl Operation {
     /// a level that is too low, members of the release before stop at it while the cluster is upgraded.
     pub fn level(&self) -> u32 {
         match self {
-            Self::BeginRevert { snapshot, .. } if snapshot.is_nil() => RESTORE_IN_PLACE_LEVEL,
+            Self::BeginRevert { snapshot, .. } if snapshot.is_nil() => {
+                Feature::RestoreInPlace.level()
+            }
             Self::InitializeCluster(_)
             | Self::RegisterNode(_)
             | Self::RegisterDisk(_)
@@ -571,25 +565,27 @@ impl Operation {
             | Self::CloneNew(..)
             | Self::DetachClient { .. }
             | Self::UpdateSchedule(_) => 2,
-            Self::RaiseFloor { .. } => floor::LEVEL,
-            Self::SaveScrub(_) => scrub::CHECKPOINT_LEVEL,
-            Self::SplitVolume { .. } | Self::MoveGroups(_) | Self::CancelMove { .. } => SPLIT_LEVEL,
+            Self::RaiseFloor { .. } => Feature::Floors.level(),
+            Self::SaveScrub(_) => Feature::ScrubCheckpoints.level(),
+            Self::SplitVolume { .. } | Self::MoveGroups(_) | Self::CancelMove { .. } => {
+                Feature::Splits.level()
+            }
             Self::SetTrashRetention { .. }
             | Self::TrashVolume { .. }
             | Self::RestoreVolume { .. }
             | Self::PurgeVolume(_)
-            | Self::ExpireTrash { .. } => trash::LEVEL,
+            | Self::ExpireTrash { .. } => Feature::Trash.level(),
             Self::ChangeMirror(
                 _,
                 MirrorChange::Succeed(_) | MirrorChange::Follow(..) | MirrorChange::Rewind { .. },
             )
-            | Self::RetakePoint(..) => mirror::SUCCESSION_LEVEL,
-            Self::RecordVerification(..) => super::Verification::LEVEL,
-            Self::ChangeMirror(..) | Self::ReservePoint(..) => mirror::LEVEL,
-            Self::ReplaceNode { .. } => REPLACE_NODE_LEVEL,
-            Self::CloseToReturn { .. } => super::HANDOVER_LEVEL,
-            Self::SetDeparture { .. } => super::DEPARTURE_LEVEL,
-            Self::ModifyWeighted(..) => volume::WEIGHT_LEVEL,
+            | Self::RetakePoint(..) => Feature::MirrorSuccession.level(),
+            Self::RecordVerification(..) => Feature::BackupVerification.level(),
+            Self::ChangeMirror(..) | Self::ReservePoint(..) => Feature::Mirrors.level(),
+            Self::ReplaceNode { .. } => Feature::NodeReplacement.level(),
+            Self::CloseToReturn { .. } => Feature::Handover.level(),
+            Self::SetDeparture { .. } => Feature::Departures.level(),
+            Self::ModifyWeighted(..) => Feature::Weights.level(),
         }
     }
 }

@@ -4,9 +4,6 @@ use ashlar_proto::ids::{ClientId, DiskId, Epoch, GroupIndex, Incarnation, Replic
 use ashlar_proto::scrub::{ScrubCheckpoint, ScrubCounts};
 use serde::{Deserialize, Serialize};
 
-/// First feature level with splits and with moves of single groups.
-pub const SPLIT_LEVEL: u32 = 4;
-
 /// See [`super::Operation::ChangeReplicas`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ChangeReplicas {

@@ -56,9 +56,6 @@ pub struct CloneVolume {
     pub created_unix_ms: u64,
 }
 
-/// The feature level of `Operation::ModifyWeighted`.
-pub(super) const WEIGHT_LEVEL: u32 = 5;
-
 /// See `Operation::ModifyVolume`. What is `None` stays as it is.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ModifyVolume {

@@ -4,9 +4,9 @@ use ashlar_proto::ids::{MirrorId, VolumeId};
 use ashlar_proto::limits::Limits;
 use serde::{Deserialize, Serialize};
 
-use super::{MirrorRole, Mirrors, SUCCESSION_LEVEL};
+use super::{MirrorRole, Mirrors};
 use crate::model::refusal::Refusal;
-use crate::model::{Labels, State, Volume, validate};
+use crate::model::{Feature, Labels, State, Volume, validate};
 
 /// The labels and limits of a volume.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -25,7 +25,7 @@ impl Mirrors {
 impl State {
     /// Records that the peer has, or will get, this volume's own attributes.
     pub(super) fn record_attributes(&mut self, id: VolumeId) {
-        if self.level().0 >= SUCCESSION_LEVEL
+        if self.supports(Feature::MirrorSuccession)
             && let Some(volume) = self.volume(id)
         {
             let (labels, limits) = (volume.labels.clone(), self.limits(id));

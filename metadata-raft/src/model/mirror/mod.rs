@@ -23,12 +23,8 @@ pub use self::plan::MirrorStep;
 use super::command::{Answer, CreateVolume, Response};
 use super::refusal::Refusal;
 use super::volume::Format;
-use super::{State, validate};
+use super::{Feature, State, validate};
 
-/// First feature level with mirrors.
-pub(super) const LEVEL: u32 = 4;
-/// First feature level with M14, M15 and the replacement of snapshots in M8.
-pub(crate) const SUCCESSION_LEVEL: u32 = 5;
 /// Most volumes of a mirror.
 pub const VOLUMES_MAX: usize = 64;
 const MIRRORS_MAX: usize = 4096;
@@ -347,7 +343,7 @@ impl State {
 
     /// M13. Below the feature level there is no record for it.
     pub(super) fn retire_epoch(&mut self, epoch: Epoch) {
-        if self.level().0 >= LEVEL {
+        if self.supports(Feature::Mirrors) {
             self.mirrors.retired = self.mirrors.retired.max(epoch);
         }
     }

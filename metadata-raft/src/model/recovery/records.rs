@@ -15,7 +15,7 @@ use super::choose::Looked;
 use crate::model::command::{Answer, Response};
 use crate::model::image::{IMAGE_VERSION, ImageError, Record, decode};
 use crate::model::refusal::Refusal;
-use crate::model::{State, check_state, mirror, trash};
+use crate::model::{Feature, State, check_state};
 
 /// Bytes of records from which on a new step is begun.
 const STEP_BYTES: usize = 1024 * 1024;
@@ -200,13 +200,12 @@ impl RestoreStep {
             };
             rest = after;
             let needed = |r: &Record| match r {
-                Record::TrashRetention(..) | Record::Trashed(..) => trash::LEVEL,
-                Record::Mirror(_) | Record::RetiredEpoch(_) => mirror::LEVEL,
-                Record::Followed(..) => mirror::SUCCESSION_LEVEL,
-                Record::Verification(..) => crate::model::Verification::LEVEL,
-                Record::Returning(..) | Record::Departure(..) | Record::Orphaned(..) => {
-                    crate::model::HANDOVER_LEVEL
-                }
+                Record::TrashRetention(..) | Record::Trashed(..) => Feature::Trash.level(),
+                Record::Mirror(_) | Record::RetiredEpoch(_) => Feature::Mirrors.level(),
+                Record::Followed(..) => Feature::MirrorSuccession.level(),
+                Record::Verification(..) => Feature::BackupVerification.level(),
+                Record::Returning(..) => Feature::Handover.level(),
+                Record::Departure(..) | Record::Orphaned(..) => Feature::Departures.level(),
                 Record::Level(..)
                 | Record::Limits(..)
                 | Record::Migration(..)

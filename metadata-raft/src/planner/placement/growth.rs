@@ -8,9 +8,7 @@ use std::collections::BTreeMap;
 use ashlar_proto::ids::{CHUNK_SIZE, DiskId};
 
 use super::{ONE_GROUP_MAX, candidates, schedulable};
-use crate::model::{
-    Operation, PoolSpec, Refusal, SPLIT_LEVEL, State, Volume, share_bytes, validate,
-};
+use crate::model::{Feature, Operation, PoolSpec, Refusal, State, Volume, share_bytes, validate};
 use crate::planner::DiskView;
 
 /// Plans a resize.
@@ -24,7 +22,7 @@ pub fn plan(
     size_bytes: u64,
 ) -> Result<Operation, Refusal> {
     validate::size("size_bytes", size_bytes)?;
-    let may_split = state.level().0 >= SPLIT_LEVEL && size_bytes > volume.size_bytes;
+    let may_split = state.supports(Feature::Splits) && size_bytes > volume.size_bytes;
     if may_split
         && !defers_split(state, volume, size_bytes)
         && let Some(pool) = state.home(volume)

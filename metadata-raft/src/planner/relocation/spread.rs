@@ -13,9 +13,7 @@ use std::cmp::Reverse;
 use ashlar_proto::ids::{DiskId, GroupIndex, ReplicaState, VolumeId};
 
 use super::{MovePlan, Unplaced};
-use crate::model::{
-    Disk, Group, MoveGroups, Operation, Replica, SPLIT_LEVEL, State, Volume, validate,
-};
+use crate::model::{Disk, Feature, Group, MoveGroups, Operation, Replica, State, Volume, validate};
 use crate::planner::placement::Candidate;
 use crate::planner::placement::replacement::Placer;
 use crate::planner::{DiskView, rebuild};
@@ -94,7 +92,7 @@ pub(super) fn would_undo(volume: &Volume, from: DiskId, to: &Disk) -> bool {
 
 /// The volumes whose groups can move separately.
 fn striped(state: &State) -> impl Iterator<Item = &Volume> {
-    let is_enabled = state.level().0 >= SPLIT_LEVEL;
+    let is_enabled = state.supports(Feature::Splits);
     state
         .volumes()
         .map(|v| &**v)

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_proto::backup_request::DEFAULT_REPOSITORY;
-use ashlar_proto::class_schedule::{BACKUP_LABEL, ClassSchedule, LABELS, LEVEL};
+use ashlar_proto::class_schedule::{BACKUP_LABEL, ClassSchedule, LABELS};
 use ashlar_proto::rpc::metadata as pb;
 
 use crate::consensus::fault::Fault;
 use crate::consensus::role::leads;
 use crate::context::Context;
-use crate::model::{Schedule, State, Target, validate};
+use crate::model::{Feature, Schedule, State, Target, validate};
 use crate::rpc::schedules::{create_schedule, delete_schedule};
 
 /// Pause between rounds.
@@ -55,7 +55,7 @@ fn plan(state: &State) -> (Vec<pb::CreateScheduleRequest>, Vec<String>) {
     let volumes = state
         .volumes()
         .filter(|v| !v.hidden && !state.mirrors().is_standby(v.id));
-    for volume in volumes.filter(|_| state.level().0 >= LEVEL) {
+    for volume in volumes.filter(|_| state.supports(Feature::ClassSchedules)) {
         for label in LABELS {
             if let Some(value) = volume.labels.get(label) {
                 wanted.insert(name(label, value), (label, value));

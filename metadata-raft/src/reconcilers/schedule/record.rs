@@ -7,11 +7,9 @@ use crate::clock::unix_ms;
 use crate::context::Context;
 use crate::leader::backup_runs::End;
 use crate::model::{
-    Command, Operation, Outcome, RequestKey, Run, Schedule, ScheduleId, Verification,
+    Command, Feature, Operation, Outcome, RequestKey, Run, Schedule, ScheduleId, Verification,
 };
 
-/// The feature level that introduced [`Outcome::Waiting`].
-const WAITING_LEVEL: u32 = 2;
 /// Length limit of a stored failure message.
 pub(super) const MESSAGE_BYTES_MAX: usize = 500;
 /// Stored message prefix by which any leader recognizes a run to retry (J6). Do not reword it.
@@ -41,7 +39,7 @@ pub(super) async fn record_verification(
     schedule: &Schedule,
     found: &pb::BackupVerification,
 ) {
-    if cx.consensus.state().level().0 < Verification::LEVEL {
+    if !cx.consensus.state().supports(Feature::BackupVerification) {
         return;
     }
     let verification = Verification {
@@ -67,7 +65,7 @@ pub(super) fn verified_until_ms(cx: &Context, schedule: &Schedule) -> u64 {
 
 pub(super) async fn begin(cx: &Context, schedule: &Schedule, due_unix_ms: u64) -> Option<Run> {
     let outcome = match schedule.backup {
-        Some(_) if cx.consensus.state().level().0 >= WAITING_LEVEL => Outcome::Waiting,
+        Some(_) if cx.consensus.state().supports(Feature::QueuedRuns) => Outcome::Waiting,
         _ => Outcome::Running,
     };
     let run = Run {

@@ -11,10 +11,7 @@ use tonic::Status;
 
 use crate::consensus::fault::refusal_status;
 use crate::leader::liveness::View;
-use crate::model::{Disk, Operation};
-
-/// First feature level that records superblock generations.
-const GENERATION_LEVEL: u32 = 2;
+use crate::model::{Disk, Feature, Operation};
 
 /// A node's claim to a disk.
 pub(crate) struct DiskClaim<'a> {
@@ -65,7 +62,7 @@ impl DiskClaim<'_> {
             },
             (_, false) => self.disk.clone(),
         };
-        let remembers = state.level().0 >= GENERATION_LEVEL && self.generation > 0;
+        let remembers = state.supports(Feature::DiskHistory) && self.generation > 0;
         if known == Some(&disk) && (!remembers || state.generation(id) >= self.generation) {
             return Ok(None);
         }

@@ -16,7 +16,7 @@ use crate::context::Context;
 use crate::leader::liveness::View;
 use crate::leader::liveness::node_identity::Admitted;
 use crate::model::{
-    Answer, Command, Node, Operation, Part, REPLACE_NODE_LEVEL, RequestKey, attacher_id, validate,
+    Answer, Command, Feature, Node, Operation, Part, RequestKey, attacher_id, validate,
 };
 use crate::rpc::convert::{self, attacher};
 use crate::workflows::node_removal::forget_node;
@@ -66,7 +66,7 @@ pub(crate) async fn register_node(
 /// The node with disks whose name a new node takes over. Fails while that node may be running.
 fn predecessor(cx: &Context, new: &Node) -> Result<Option<NodeId>, Fault> {
     let state = cx.consensus.state();
-    let may_replace = state.level().0 >= REPLACE_NODE_LEVEL && state.node(new.id).is_none();
+    let may_replace = state.supports(Feature::NodeReplacement) && state.node(new.id).is_none();
     let old = state.node_by_name(&new.name);
     let Some(old) = old.filter(|old| may_replace && state.has_disks(old.id)) else {
         return Ok(None);

@@ -6,9 +6,9 @@ use tonic::Status;
 
 use crate::model::mirror::{
     Mirror, MirrorRole, MirrorSettings, MirrorStep, Peer, PeerPoint, Point, PointKind, Position,
-    SUCCESSION_LEVEL, Transfer, TransferStats,
+    Transfer, TransferStats,
 };
-use crate::model::{Format, State, view};
+use crate::model::{Feature, Format, State, view};
 use crate::rpc::convert;
 use crate::rpc::volume::publications::format;
 
@@ -33,7 +33,7 @@ pub fn message(state: &State, mirror: &Mirror, now_unix_ms: u64) -> pb::Mirror {
         MirrorRole::Standby => mirror.last_transfer,
         _ => mirror.peer.as_ref().and_then(|peer| peer.last_transfer),
     };
-    let saves_space = state.level().0 >= SUCCESSION_LEVEL && !mirror.points.is_empty();
+    let saves_space = state.supports(Feature::MirrorSuccession) && !mirror.points.is_empty();
     pb::Mirror {
         mirror_id: mirror.id.to_vec(),
         name: mirror.name.clone(),

@@ -11,10 +11,8 @@ use super::{convert, current, propose};
 use crate::clock::unix_ms;
 use crate::consensus::fault::Fault;
 use crate::context::Context;
-use crate::model::mirror::{
-    Attributes, Mirror, MirrorChange, MirrorRole, NewMirror, SUCCESSION_LEVEL,
-};
-use crate::model::{NewSnapshot, Operation, RequestKey, ReserveSnapshots, SnapshotGroup};
+use crate::model::mirror::{Attributes, Mirror, MirrorChange, MirrorRole, NewMirror};
+use crate::model::{Feature, NewSnapshot, Operation, RequestKey, ReserveSnapshots, SnapshotGroup};
 use crate::rpc::convert::{id, labels, limits, request_key, volume_id};
 use crate::rpc::volume::provision::place_volume;
 use crate::workflows::snapshot::take_snapshots;
@@ -122,7 +120,7 @@ pub(crate) async fn advance_mirror(
 }
 
 fn has_succession(cx: &Context) -> bool {
-    cx.consensus.state().level().0 >= SUCCESSION_LEVEL
+    cx.consensus.state().supports(Feature::MirrorSuccession)
 }
 
 /// M5. An older worker would skip the zeros that the last checkpoint does not cover.

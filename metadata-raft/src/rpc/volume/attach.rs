@@ -10,13 +10,10 @@ use super::sharing::{leave_sharing, share_volume};
 use super::{check_still_held, propose_volume};
 use crate::consensus::fault::{Fault, unexpected};
 use crate::context::Context;
-use crate::model::{Answer, Command, HANDOVER_LEVEL, OpenVolume, Operation, view};
+use crate::model::{Answer, Command, Feature, OpenVolume, Operation, view};
 use crate::rpc::cluster::nodes::check_level;
 use crate::rpc::convert::{self, client_key, volume_id};
 use crate::workflows::maintenance::{reserve_for_restart, retained_attachment, vacate};
-
-/// First feature level at which evicted clients can reattach (R11).
-const EVICTION_LEVEL: u32 = 2;
 
 pub(crate) async fn open_volume(
     cx: &Context,
@@ -43,7 +40,7 @@ pub(crate) async fn open_volume(
         vacate(cx, open.volume, Some(&open)).await?;
     }
     // Members at the first feature level do not support eviction.
-    let lasts = lasts.filter(|_| cx.consensus.state().level().0 >= EVICTION_LEVEL);
+    let lasts = lasts.filter(|_| cx.consensus.state().supports(Feature::Eviction));
     let operation = match (operation(open), lasts) {
         (Operation::OpenVolume(open), Some(since)) => Operation::OpenToLast(open, since),
         (other, _) => other,
@@ -101,7 +98,7 @@ pub(crate) async fn close_volume(
         reserve_for_restart(cx, volume, client);
     }
     let (epoch, clean) = (Epoch(request.epoch), request.clean);
-    let is_noted = request.returns && cx.consensus.state().level().0 >= HANDOVER_LEVEL;
+    let is_noted = request.returns && cx.consensus.state().supports(Feature::Handover);
     let operation = match is_noted {
         true => Operation::CloseToReturn {
             volume,

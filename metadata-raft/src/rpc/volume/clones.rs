@@ -18,17 +18,14 @@ use crate::consensus::fault::{Fault, unexpected};
 use crate::context::Context;
 use crate::leader::liveness::{View, layers};
 use crate::model::{
-    Answer, CloneVolume, NewSnapshot, Operation, RequestKey, ReserveSnapshots, Source, State,
-    Volume, no_such_pool, validate,
+    Answer, CloneVolume, Feature, NewSnapshot, Operation, RequestKey, ReserveSnapshots, Source,
+    State, Volume, no_such_pool, validate,
 };
 use crate::planner::relocation::{self, migrate};
 use crate::rpc::convert::{self, round_up, snapshot_id, volume_id};
 use crate::workflows::freeze::freeze;
 use crate::workflows::maintenance::vacate;
 use crate::workflows::snapshot::take_snapshots;
-
-/// First feature level with migration between pools.
-const MIGRATION_LEVEL: u32 = 2;
 
 /// Less than the time for which callers retry.
 const FREEZE_WAIT: Duration = Duration::from_secs(6);
@@ -256,13 +253,7 @@ fn check_pool(
     if pool.id == origin.pool {
         return Ok(());
     }
-    if state.level().0 < MIGRATION_LEVEL {
-        return Err(Status::failed_precondition(format!(
-            "pool: cloning into another pool needs feature level {MIGRATION_LEVEL}; see `ashlar \
-             cluster status`"
-        ))
-        .into());
-    }
+    state.require(Feature::Migration, "pool: cloning into another pool")?;
     migrate::check_room_degraded(state, view, origin, size_bytes, pool, origin.min_replicas)?;
     Ok(())
 }

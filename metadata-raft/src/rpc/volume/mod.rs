@@ -27,10 +27,7 @@ use crate::consensus::fault::{Fault, unexpected};
 use crate::context::Context;
 use crate::health::health_message;
 use crate::leader::liveness::View;
-use crate::model::{Answer, Command, Operation, RequestKey, State, Volume, view};
-
-/// First feature level with commands that require an unused volume name.
-const MUST_BE_NEW_LEVEL: u32 = 2;
+use crate::model::{Answer, Command, Feature, Operation, RequestKey, State, Volume, view};
 
 pub(crate) fn volume_message(cx: &Context, volume: &Volume) -> pb::Volume {
     cx.with_view(|_, view| judged_message(view, volume))
@@ -75,7 +72,7 @@ pub(crate) fn find_volume(cx: &Context, id: VolumeId) -> Result<Arc<Volume>, Sta
 /// Whether the command itself can enforce an unused name. At the first feature level, a concurrent
 /// request can still take the name after the check.
 pub(crate) fn enforces_new_name(cx: &Context, must_be_new: bool) -> bool {
-    must_be_new && cx.consensus.state().level().0 >= MUST_BE_NEW_LEVEL
+    must_be_new && cx.consensus.state().supports(Feature::NewNames)
 }
 
 /// Fails if the maintenance attachment in `volume` was revoked since. The response would combine it
