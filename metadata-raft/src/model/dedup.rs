@@ -7,26 +7,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use serde::{Deserialize, Serialize};
-
 use super::State;
 use super::command::{Answer, Command, RequestKey};
+pub use super::stored::record::Remembered;
 
 /// Most answers remembered.
 const ANSWERS_MAX: usize = 8192;
 /// Most bytes (estimated) remembered.
 const WEIGHT_MAX: usize = 4 * 1024 * 1024;
-
-/// One remembered answer.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Remembered {
-    /// The request.
-    pub request: RequestKey,
-    /// Kind of operation that it was.
-    pub kind: u8,
-    /// Its answer.
-    pub answer: Answer,
-}
 
 /// See the module.
 #[derive(Clone, Default, Debug)]

@@ -9,27 +9,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_proto::ids::{DiskId, NodeId};
-use serde::{Deserialize, Serialize};
 
 use super::State;
 use super::cluster::Node;
 use super::command::{Answer, Response};
 use super::image::Record;
 use super::refusal::Refusal;
-
-/// How far the removal of a node has come. Stored: only append variants.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
-pub enum Departure {
-    /// New replicas avoid it where they can.
-    Cordoned,
-    /// A drain waits. Replicas that block it for good move away.
-    Draining,
-    /// It may stop at any moment.
-    Approved,
-    /// The orchestrator has deleted it.
-    Deleted,
-}
+pub use super::stored::cluster::Departure;
 
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub(super) struct Departures {

@@ -7,29 +7,14 @@
 //! Invariants: a record is at most [`RECORD_BYTES_MAX`] long, trailing bytes and an unknown version are
 //! refused; derived indexes are rebuilt, and every volume is checked.
 
-use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
-use ashlar_proto::floor::Floor;
-use ashlar_proto::ids::{ClusterId, DiskId, Epoch, PoolId, VolumeId};
-use ashlar_proto::limits::Limits;
-use ashlar_proto::scrub::ScrubCheckpoint;
-use serde::{Deserialize, Serialize};
+use ashlar_proto::ids::Epoch;
 
-use super::apply::force_promote::Promotion;
-use super::apply::migration::Migration;
-use super::apply::sharing::Sharing;
-use super::cluster::{Disk, FlattenPolicy, Labels, Node, Part, Pool, Service};
-use super::dedup::Remembered;
 use super::invariants::check_volume;
-use super::mirror::Mirror;
-use super::schedule::Schedule;
-use super::scrub::Scrub;
-use super::snapshot::Snapshot;
+pub(super) use super::stored::record::Record;
 use super::tickets::Tickets;
-use super::trash::TrashEntry;
-use super::volume::{Attachment, Volume};
 use super::{State, check_state};
 
 /// Version of the form. Every release has written this one.
@@ -59,47 +44,6 @@ pub enum ImageError {
     /// The content contradicts itself.
     #[error("snapshot image is not consistent: {0}")]
     Inconsistent(String),
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Record {
-    Cluster(ClusterId),
-    Node(Node),
-    Disk(Disk),
-    Pool(Pool),
-    Volume(Arc<Volume>),
-    Garbage(DiskId, VolumeId, Epoch),
-    Answer(Remembered),
-    End(u64),
-    AttacherLabels(String, Labels),
-    Snapshot(Arc<Snapshot>),
-    FlattenPolicy(PoolId, FlattenPolicy),
-    Schedule(Schedule),
-    Service(Part, Service),
-    Promotion(VolumeId, Promotion),
-    Scrub(VolumeId, Scrub),
-    Tickets(Tickets),
-    Level(u32, String),
-    Limits(VolumeId, Limits),
-    Migration(VolumeId, Migration),
-    Idle(VolumeId, u64),
-    Sharing(VolumeId, Sharing),
-    Absent(VolumeId, Attachment),
-    Generation(DiskId, u64),
-    Floor(VolumeId, Floor),
-    LinkFloor(VolumeId, Floor),
-    Rebuilt(VolumeId, BTreeSet<DiskId>),
-    ScrubCheckpoint(VolumeId, ScrubCheckpoint),
-    Split(VolumeId, super::FirstSplit),
-    TrashRetention(PoolId, u64),
-    Trashed(VolumeId, TrashEntry),
-    Mirror(Arc<Mirror>),
-    RetiredEpoch(Epoch),
-    Returning(VolumeId, Attachment),
-    Departure(String, super::Departure),
-    Orphaned(DiskId),
-    Followed(VolumeId, super::mirror::Attributes),
-    Verification(super::ScheduleId, super::Verification),
 }
 
 fn config() -> bincode::config::Configuration<

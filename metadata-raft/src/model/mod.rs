@@ -10,7 +10,6 @@
 
 mod apply;
 mod cluster;
-mod command;
 mod dedup;
 mod departure;
 mod drain;
@@ -27,6 +26,7 @@ mod refusal;
 mod schedule;
 mod scrub;
 mod snapshot;
+mod stored;
 #[cfg(test)]
 mod tests;
 mod tickets;
@@ -80,6 +80,7 @@ pub use self::schedule::{
 use self::scrub::Scrubs;
 pub use self::scrub::{Scrub, ScrubCounts};
 pub use self::snapshot::{Snapshot, SnapshotGroup, SnapshotState, Snapshots};
+use self::stored::command;
 pub use self::tickets::{FormerTicketKey, Seed, TicketKey, TicketPolicy, Tickets};
 use self::topology::Topology;
 pub use self::trash::TrashEntry;

@@ -10,28 +10,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::scrub::ScrubCheckpoint;
 pub use ashlar_proto::scrub::ScrubCounts;
-use serde::{Deserialize, Serialize};
 
 use super::apply::volume::not_current;
 use super::command::{Answer, EndScrub, Response, SaveScrub};
 use super::refusal::Refusal;
+pub use super::stored::volume::Scrub;
 use super::volume::Volume;
 use super::{Feature, State, validate};
-
-/// The scrubs of a volume.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
-pub struct Scrub {
-    /// Number of the newest one.
-    pub number: u64,
-    /// When that was begun, if it is under way.
-    pub running: Option<u64>,
-    /// When one was last given up on request; 0: never.
-    pub stopped_unix_ms: u64,
-    /// When the last complete one ended; 0: never.
-    pub ended_unix_ms: u64,
-    /// What that found.
-    pub counts: ScrubCounts,
-}
 
 /// The scrubs of all volumes.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]

@@ -8,69 +8,20 @@
 use std::fmt;
 
 use ashlar_proto::ticket::{PublicKey, Signer};
-use serde::{Deserialize, Serialize};
 
 use super::State;
 use super::command::{Answer, Response};
 use super::refusal::Refusal;
+pub use super::stored::tickets::{FormerTicketKey, Seed, TicketKey, TicketPolicy, Tickets};
 
 /// Former keys that are remembered: tickets of theirs are renewed, also when they have expired.
 const FORMER_MAX: usize = 8;
-
-/// 32 random bytes that a private key is made of.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Seed(pub [u8; 32]);
 
 /// Commands and states are shown in logs and panics.
 impl fmt::Debug for Seed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Seed(..)")
     }
-}
-
-/// Whether there are tickets.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
-pub enum TicketPolicy {
-    /// No.
-    #[default]
-    Off,
-    /// Clients get them, daemons do without.
-    Issue,
-    /// Daemons serve nobody without.
-    Require,
-}
-
-/// A key with its private half.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct TicketKey {
-    /// The private half.
-    pub seed: Seed,
-    /// The public half.
-    pub public: PublicKey,
-    /// When it was made, or began to sign.
-    pub since_unix_ms: u64,
-}
-
-/// What is left of a key that signs no more.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct FormerTicketKey {
-    /// The public half.
-    pub public: PublicKey,
-    /// When its last ticket has expired.
-    pub accepted_until_unix_ms: u64,
-}
-
-/// See the module.
-#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
-pub struct Tickets {
-    /// Whether there are any.
-    pub policy: TicketPolicy,
-    /// Is being made known, and signs when every daemon knows it.
-    pub next: Option<TicketKey>,
-    /// Signs.
-    pub signing: Option<TicketKey>,
-    /// Newest first.
-    pub former: Vec<FormerTicketKey>,
 }
 
 impl TicketKey {

@@ -9,24 +9,15 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
 use ashlar_proto::ids::{PoolId, VolumeId};
-use serde::{Deserialize, Serialize};
 
 use super::apply::no_such_pool;
 use super::command::{Answer, Response};
 use super::refusal::Refusal;
+pub use super::stored::volume::TrashEntry;
 use super::volume::Volume;
 use super::{State, validate};
 
 const RETENTION_DAYS_MAX: u64 = 3650;
-
-/// A volume's time in the trash, by the leader's clock.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct TrashEntry {
-    /// When it was deleted.
-    pub deleted_unix_ms: u64,
-    /// When it is purged.
-    pub expires_unix_ms: u64,
-}
 
 /// The trash of all pools.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]

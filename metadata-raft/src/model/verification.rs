@@ -1,21 +1,8 @@
 //! The last verification of each backup schedule (J11).
 
-use serde::{Deserialize, Serialize};
-
 use super::command::{Answer, Response};
+pub use super::stored::schedule::Verification;
 use super::{ScheduleId, State, validate};
-
-/// A run's check of a share of its backups' data.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Verification {
-    /// Where the next run's share begins.
-    pub(crate) until_ms: u64,
-    /// The leader's clock.
-    pub(crate) unix_ms: u64,
-    pub(crate) bytes: u64,
-    /// Empty if no kept backup is known to be corrupt.
-    pub(crate) problem: String,
-}
 
 impl State {
     pub(crate) fn verification(&self, schedule: ScheduleId) -> Option<&Verification> {

@@ -12,35 +12,15 @@
 //! - only a clone's replicas inherit, and one that does not never begins to (docs/internals/snapshots.md, C1 to C7);
 //! - a volume that is being reverted, or that a backup is restored to, is opened only for that or for maintenance.
 
-use std::collections::BTreeMap;
-
 use ashlar_proto::descriptor::MAX_REPLICAS;
 use ashlar_proto::ids::{
-    CHUNK_SIZE, ClientId, DiskId, Epoch, Incarnation, NodeId, PoolId, ReplicaState, SnapshotId,
-    SnapshotNumber, VolumeId,
+    CHUNK_SIZE, ClientId, DiskId, Epoch, Incarnation, ReplicaState, SnapshotId,
 };
-use ashlar_proto::layers::LayerList;
-use serde::{Deserialize, Serialize};
 
-use super::cluster::Labels;
+pub use super::stored::volume::{
+    AttachMode, Attachment, Format, FormatState, Group, Parent, Replica, Source, Volume,
+};
 use super::validate;
-
-/// One replica of a group.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Replica {
-    /// The disk that holds it.
-    pub disk: DiskId,
-    /// Its state.
-    pub state: ReplicaState,
-    /// The store's incarnation when the replica was last promoted; 0: new, or promoted by an operator and not opened since (L1).
-    pub incarnation: Incarnation,
-    /// Epoch e of R7 while `Rebuilding`, else 0.
-    pub rebuild_epoch: Epoch,
-    /// The disk whose replica takes this one's place once it is `InSync` (a move in progress).
-    pub leaving_for: Option<DiskId>,
-    /// It may be linked to the parent's replica on its disk: the store knows (C3).
-    pub inherits: bool,
-}
 
 impl Replica {
     /// A replica of a new volume: there is nothing that it could have missed.
@@ -81,136 +61,11 @@ impl Replica {
     }
 }
 
-/// What a clone inherits from (docs/internals/snapshots.md, C1).
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct Parent {
-    /// The volume.
-    pub volume: VolumeId,
-    /// Of its snapshot; never 0.
-    pub number: SnapshotNumber,
-}
-
-/// What a volume was asked to be a copy of; it may be gone since.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Source {
-    /// A snapshot.
-    Snapshot(SnapshotId),
-    /// A volume as it was at that moment.
-    Volume(VolumeId),
-}
-
-/// A replica group: chunk `c` belongs to group `c mod groups`.
-pub type Group = Vec<Replica>;
-
-/// How a client holds a volume.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum AttachMode {
-    /// The only client.
-    Exclusive,
-    /// Only reads, beside any number of others.
-    ReadOnly,
-    /// Held by a storage daemon so that replicas can be rebuilt while nobody writes to it; it goes when somebody may.
-    Care,
-    /// Reads and writes beside others that do the same (W1). Of publications only: an attachment says it by the list of sharers.
-    Shared,
-    /// The only client, and one that can come back: it may be set aside (R11). Of holders only.
-    Lasting,
-}
-
-/// How far a node came with making a file system.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum FormatState {
-    /// It began; until it is done the content is worth nothing.
-    Formatting,
-    /// It is done; final.
-    Formatted,
-}
-
-/// The file system that a node made on a volume without data.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Format {
-    /// How far it came.
-    pub state: FormatState,
-    /// `ext4`, `xfs`.
-    pub fs_type: String,
-}
-
 impl Format {
     /// Whether it is final.
     pub fn is_done(&self) -> bool {
         self.state == FormatState::Formatted
     }
-}
-
-/// The client to which the volume's epoch was granted.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Attachment {
-    /// The client process.
-    pub client: ClientId,
-    /// Its node; NIL where it is not on a registered node.
-    pub node: NodeId,
-    /// For people.
-    pub client_name: String,
-    /// How it holds the volume.
-    pub mode: AttachMode,
-    /// The epoch granted at open.
-    pub epoch: Epoch,
-}
-
-/// A volume.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Volume {
-    /// Identity.
-    pub id: VolumeId,
-    /// Unique name.
-    pub name: String,
-    /// A multiple of 4096.
-    pub size_bytes: u64,
-    /// The pool it was placed in.
-    pub pool: PoolId,
-    /// Replicas per group that it was created with.
-    pub replicas: u8,
-    /// Fewest in-sync replicas with which writes are acknowledged.
-    pub min_replicas: u8,
-    /// Replica groups, never empty.
-    pub groups: Vec<Group>,
-    /// Epoch of this configuration; 0 before the first open.
-    pub epoch: Epoch,
-    /// Who holds it.
-    pub holder: Option<Attachment>,
-    /// The last close was clean (R2); true before the first open, and false while it is held.
-    pub clean: bool,
-    /// A holder made the replicas and recorded their incarnations: data may exist.
-    pub opened_once: bool,
-    /// Number that new writes carry: the highest that was reserved.
-    pub snapshot: SnapshotNumber,
-    /// Grows with every change of the volume.
-    pub revision: u64,
-    /// When the leader planned it.
-    pub created_unix_ms: u64,
-    /// Labels given by the user.
-    pub labels: Labels,
-    /// Names of the nodes that may attach it; empty: nothing was said, any client may.
-    pub publications: BTreeMap<String, AttachMode>,
-    /// What a node formatted it with.
-    pub format: Option<Format>,
-    /// Clients that only read (R10), at the epoch that was current when they joined; none while somebody may write.
-    pub readers: Vec<Attachment>,
-    /// A reader was taken off the list and may answer reads for the rest of its lease: the next holder waits as
-    /// after an unclean close.
-    pub reader_revoked: bool,
-    /// Which snapshots are live (S6).
-    pub layers: LayerList,
-    /// It was deleted and is kept for its snapshots or in the trash: its name is free, and nobody finds it.
-    pub hidden: bool,
-    /// Where blocks come from that it never wrote itself (C1).
-    pub parent: Option<Parent>,
-    /// An operator wants it to depend on its parent no more (C7).
-    pub flatten: bool,
-    /// The snapshot that it is being brought back to: until that is done its content is neither. `NIL`: a backup, from outside.
-    pub reverting: Option<SnapshotId>,
-    /// What it was created from.
-    pub source: Option<Source>,
 }
 
 impl Volume {

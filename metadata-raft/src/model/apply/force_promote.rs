@@ -17,36 +17,15 @@ use std::sync::Arc;
 use ashlar_proto::ids::{
     DiskId, Epoch, GroupIndex, Incarnation, ReplicaState, SnapshotId, VolumeId,
 };
-use serde::{Deserialize, Serialize};
 
 use crate::model::command::{Answer, PromoteReplica, PromotedPart, Response};
 use crate::model::refusal::Refusal;
+pub use crate::model::stored::volume::Promotion;
 use crate::model::volume::{Group, Replica, Volume};
 use crate::model::{State, validate};
 
 /// Promotions that are kept of a volume, the newest.
 const KEPT_MAX: usize = 64;
-
-/// One replica that was promoted.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Promotion {
-    /// Its group.
-    pub group: GroupIndex,
-    /// Its disk.
-    pub disk: DiskId,
-    /// The volume's epoch from which on it was the truth.
-    pub epoch: Epoch,
-    /// The leader's clock.
-    pub at_unix_ms: u64,
-    /// Who asked for it, as that program says.
-    pub by: String,
-    /// What it was before.
-    pub was: ReplicaState,
-    /// It never had been a whole copy.
-    pub never_complete: bool,
-    /// Disks that had the good copies.
-    pub lost: Vec<DiskId>,
-}
 
 /// A group of a volume.
 type Place = (VolumeId, GroupIndex);

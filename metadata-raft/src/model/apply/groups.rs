@@ -5,21 +5,12 @@
 //! - The source of a move keeps a group, and keeps inheriting if it did.
 
 use ashlar_proto::ids::{DiskId, GroupIndex, SnapshotNumber, VolumeId};
-use serde::{Deserialize, Serialize};
 
 use crate::model::command::{Answer, MoveGroups, Response};
 use crate::model::refusal::Refusal;
+pub use crate::model::stored::volume::FirstSplit;
 use crate::model::volume::{Group, Replica, Volume};
 use crate::model::{State, validate};
-
-/// A volume just before its first split.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct FirstSplit {
-    /// The highest reserved snapshot number.
-    snapshot: SnapshotNumber,
-    /// The group count.
-    groups: u32,
-}
 
 impl State {
     /// Whether a volume's groups were ever split.

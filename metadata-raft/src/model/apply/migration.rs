@@ -11,21 +11,12 @@ use std::collections::BTreeSet;
 
 use ashlar_proto::ids::{DiskId, NodeId, PoolId, VolumeId};
 use ashlar_proto::placement::Placement;
-use serde::{Deserialize, Serialize};
 
 use crate::model::command::{Answer, Response};
 use crate::model::refusal::Refusal;
+pub use crate::model::stored::volume::Migration;
 use crate::model::volume::{AttachMode, Volume};
 use crate::model::{Pool, State, validate};
-
-/// Where a volume goes.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Migration {
-    /// The pool.
-    pub to: PoolId,
-    /// The leader's clock when it was asked for.
-    pub begun_unix_ms: u64,
-}
 
 impl Volume {
     /// Whether nobody has it or is about to; a storage daemon that cares for it does not count.

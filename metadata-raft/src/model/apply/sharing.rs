@@ -10,40 +10,13 @@
 
 use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{ClientId, Epoch, NodeId, VolumeId};
-use ashlar_proto::ticket::PublicKey;
-use serde::{Deserialize, Serialize};
 
 use super::volume::{Purpose, detach_text, not_current};
 use crate::model::command::{Answer, LeaveSharing, OpenVolume, Response, ShareVolume};
 use crate::model::refusal::Refusal;
+pub use crate::model::stored::volume::{Sharer, Sharing};
 use crate::model::volume::{AttachMode, Volume};
 use crate::model::{State, validate};
-
-/// A client that uses a volume together with others.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Sharer {
-    /// The client process.
-    pub client: ClientId,
-    /// Its node; NIL where it is not on a registered node.
-    pub node: NodeId,
-    /// For people.
-    pub client_name: String,
-    /// What it proves itself with to the holder.
-    pub key: PublicKey,
-    /// Where others reach it while it holds the volume.
-    pub address: String,
-    /// The volume's revision at which it was listed.
-    pub since: u64,
-}
-
-/// The sharers of a volume; at least one.
-#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
-pub struct Sharing {
-    /// In the order in which they came.
-    pub sharers: Vec<Sharer>,
-    /// Who is to hold the volume next.
-    pub next: Option<ClientId>,
-}
 
 /// What is missing until nobody serves a client any more that lost the right to a volume (W12).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

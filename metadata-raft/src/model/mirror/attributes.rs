@@ -1,19 +1,11 @@
 //! The labels and QoS limits that a standby volume takes from its peer (M15).
 
 use ashlar_proto::ids::{MirrorId, VolumeId};
-use ashlar_proto::limits::Limits;
-use serde::{Deserialize, Serialize};
 
 use super::{MirrorRole, Mirrors};
 use crate::model::refusal::Refusal;
-use crate::model::{Feature, Labels, State, Volume, validate};
-
-/// The labels and limits of a volume.
-#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Attributes {
-    pub(crate) labels: Labels,
-    pub(crate) limits: Limits,
-}
+pub use crate::model::stored::mirror::Attributes;
+use crate::model::{Feature, State, Volume, validate};
 
 impl Mirrors {
     /// The last record of the peer's volume.

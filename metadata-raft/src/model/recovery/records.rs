@@ -8,43 +8,19 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_proto::ids::{ClusterId, VolumeId};
-use serde::{Deserialize, Serialize};
+use ashlar_proto::ids::VolumeId;
 
 use super::choose::Looked;
 use crate::model::command::{Answer, Response};
 use crate::model::image::{IMAGE_VERSION, ImageError, Record, decode};
 use crate::model::refusal::Refusal;
+pub use crate::model::stored::record::{Opening, RestoreStep};
 use crate::model::{Feature, State, check_state};
 
 /// Bytes of records from which on a new step is begun.
 const STEP_BYTES: usize = 1024 * 1024;
 /// Longest records of one step: a volume with all its clones.
 pub const STEP_BYTES_MAX: usize = 32 * 1024 * 1024;
-
-/// See `Operation::Restore`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct RestoreStep {
-    /// Forget first what an earlier attempt brought; only while the cluster has no identity.
-    pub first: bool,
-    /// Of the records' form.
-    pub version: u32,
-    /// Each a length (u32, little-endian) and so many bytes.
-    pub records: Vec<u8>,
-    /// With the last step of an empty cluster.
-    pub opening: Option<Opening>,
-}
-
-/// Gives a restored cluster its identity, which opens it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Opening {
-    /// The identity that is on the disks.
-    pub cluster: ClusterId,
-    /// Volumes that there must be.
-    pub volumes: u64,
-    /// Snapshots that there must be.
-    pub snapshots: u64,
-}
 
 /// The state as an image gives it back: with indexes, and checked. Limits of volumes that were not taken are left out, and so is
 /// where volumes were on their way to, who shared any, and who was away from one: what they had ended with the old cluster. Disks say themselves how

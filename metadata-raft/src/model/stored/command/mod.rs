@@ -3,8 +3,7 @@
 //! Invariants:
 //! - A command carries everything that its effect depends on (identities, times, placements): apply
 //!   draws nothing itself.
-//! - Variants are only appended, and what was released gets no more fields (its form has no room for one that is
-//!   missing): a new variant takes them. A change of meaning takes a new log version (`raft::codec`).
+//! - A change of meaning takes a new feature level.
 
 mod attachments;
 mod replicas;
@@ -30,14 +29,14 @@ pub use self::replicas::{
 };
 pub use self::snapshots::{CommitSnapshot, NewSnapshot, ReserveSnapshots};
 pub use self::volume::{CloneVolume, CreateVolume, LabelVolume, LimitsChange, ModifyVolume};
-use super::Feature;
 use super::cluster::{Disk, FlattenPolicy, Node, Part, Pool, PoolSpec, Service};
 use super::mirror::MirrorChange;
-use super::recovery::RestoreStep;
-use super::refusal::Refusal;
+use super::record::RestoreStep;
 use super::schedule::{Outcome, Run, Schedule, ScheduleId, UpdateSchedule};
 use super::tickets::{Seed, TicketPolicy};
 use super::volume::{AttachMode, Format, Parent, Volume};
+use crate::model::Feature;
+use crate::model::refusal::Refusal;
 
 /// Identifies a request: a retry with the same id gets the same answer.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -224,7 +223,7 @@ pub enum Operation {
         /// The run.
         run: Run,
     },
-    /// Grants a new epoch to a storage daemon that holds the volume so that it can be rebuilt ([`super::State::needs_care`]).
+    /// Grants a new epoch to a storage daemon that holds the volume so that it can be rebuilt ([`crate::model::State::needs_care`]).
     OpenToCare(OpenVolume),
     /// Takes a node or disk out of service, or back into it.
     SetService {
@@ -457,7 +456,7 @@ pub enum Operation {
         /// The node's name.
         node: String,
         /// `None`: it stays.
-        departure: Option<super::Departure>,
+        departure: Option<crate::model::Departure>,
         /// For an approval: the nodes that were approved when the leader checked.
         approved: BTreeSet<String>,
     },
@@ -465,7 +464,7 @@ pub enum Operation {
     /// rollback (M8).
     RetakePoint(MirrorId, ClientId, ReserveSnapshots),
     /// Records a scheduled run's check of its backups (J11).
-    RecordVerification(ScheduleId, super::Verification),
+    RecordVerification(ScheduleId, crate::model::Verification),
     /// [`Self::ModifyVolume`] that also sets the weight, and optionally the placement.
     ModifyWeighted(ModifyVolume, Option<Placement>, u32),
 }
