@@ -388,6 +388,17 @@ groups:
             The Ashlar operator is down
           description: >-
             Volume I/O continues. Drains wait, custom resources are out of date, and new nodes get no disk file or certificate.
+      - alert: AshlarOperatorControllerFailing
+        expr: >-
+          min by (controller) (ashlar_operator_success_age_seconds{namespace="{{ .Release.Namespace }}"}) > 900
+        for: 0m
+        labels: { severity: warning }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarOperatorControllerFailing.md"
+          summary: >-
+            The operator's {{ "{{" }} $labels.controller {{ "}}" }} controller keeps failing
+          description: >-
+            Volume I/O continues. The operator's log has the error.
       - alert: AshlarVolumeErrors
         expr: >-
           sum by (instance_node, volume) (increase(ashlar_volume_errors_total{namespace="{{ .Release.Namespace }}"}[10m])) > 0

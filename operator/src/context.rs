@@ -1,10 +1,9 @@
-//! What the controllers share: clients, settings and caches, and the loop that runs them.
+//! What the controllers share: clients, settings and caches.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use ashlar_kube::events::EventQueue;
-use ashlar_kube::{ApiError, Cache, Client, Object};
+use ashlar_kube::{Cache, Client, Object};
 use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use kube::ResourceExt as _;
 use serde_json::{Value, json};
@@ -103,54 +102,4 @@ pub fn age_seconds(object: &impl Object) -> i64 {
 
 pub fn seconds_since(time: &k8s_openapi::apimachinery::pkg::apis::meta::v1::Time) -> i64 {
     k8s_openapi::jiff::Timestamp::now().as_second() - time.0.as_second()
-}
-
-/// Runs rounds for ever. An error is logged when it first occurs.
-pub async fn repeat(
-    task: &str,
-    pause: Duration,
-    mut round: impl AsyncFnMut() -> anyhow::Result<()>,
-) {
-    let mut reported = String::new();
-    loop {
-        let failure = Box::pin(round())
-            .await
-            .err()
-            .filter(|error| !is_race(error));
-        let failure = failure
-            .map(|error| format!("{error:#}"))
-            .unwrap_or_default();
-        if !failure.is_empty() && failure != reported {
-            tracing::warn!(error = failure, "cannot {task}; retrying");
-        }
-        reported = failure;
-        tokio::time::sleep(pause).await;
-    }
-}
-
-/// Whether a cache was behind, which the next round mends.
-fn is_race(error: &anyhow::Error) -> bool {
-    matches!(
-        error.downcast_ref(),
-        Some(ApiError::Conflict | ApiError::Exists)
-    )
-}
-
-/// The outcome of a round that goes on after an error, so that one object cannot block the others.
-#[derive(Default)]
-pub struct Errors(Option<anyhow::Error>);
-
-impl Errors {
-    pub fn note<T>(&mut self, object: &str, outcome: anyhow::Result<T>) -> Option<T> {
-        let first = |error: anyhow::Error| {
-            if self.0.is_none() && !is_race(&error) {
-                self.0 = Some(error.context(object.to_owned()));
-            }
-        };
-        outcome.map_err(first).ok()
-    }
-
-    pub fn finish(self) -> anyhow::Result<()> {
-        self.0.map_or(Ok(()), Err)
-    }
 }

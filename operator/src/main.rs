@@ -20,11 +20,13 @@ mod config;
 mod context;
 mod members;
 mod metadata;
+mod metrics;
 mod nodes;
 mod pools;
 mod release;
 mod resources;
 mod reverts;
+mod rounds;
 mod scheduling;
 mod status;
 mod tunnels;
@@ -45,8 +47,9 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::certificates::{agent, secrets};
 use crate::config::Config;
-use crate::context::{Context, repeat};
+use crate::context::Context;
 use crate::metadata::Metadata;
+use crate::rounds::repeat;
 
 /// Pause between rounds that something waits for.
 const FAST: Duration = Duration::from_secs(2);
@@ -139,7 +142,8 @@ impl Arguments {
 async fn run(api: Client, options: &Run) -> anyhow::Result<()> {
     let config = Config::read(&options.config)?;
     let metadata = Metadata::new(&options.metadata, options.security.open()?)?;
-    let observer = Observer::install("operator", env!("CARGO_PKG_VERSION"), &[])?;
+    let observer = Observer::install("operator", env!("CARGO_PKG_VERSION"), metrics::ALL)?;
+    observer.on_scrape(rounds::report);
     let _served = match options.metrics {
         Some(address) => Some(observer.serve(address).await?),
         None => None,
@@ -148,23 +152,14 @@ async fn run(api: Client, options: &Run) -> anyhow::Result<()> {
     observer.set_ready();
     tracing::info!(namespace = cx.api.namespace(), "the operator has started");
     let controllers = [
-        repeat("install the CRDs", SLOW, async || {
-            release::install_crds(cx).await
-        })
-        .boxed_local(),
-        repeat("check the Helm release", SLOW, async || {
+        repeat("crds", SLOW, async || release::install_crds(cx).await).boxed_local(),
+        repeat("release", SLOW, async || {
             release::undo_refused_uninstall(cx).await
         })
         .boxed_local(),
         certificates::signer::run(cx).boxed_local(),
-        repeat("place the metadata members", FAST, async || {
-            members::round(cx).await
-        })
-        .boxed_local(),
-        repeat("admit the tunnel addresses", SLOW, async || {
-            tunnels::round(cx).await
-        })
-        .boxed_local(),
+        repeat("members", FAST, async || members::round(cx).await).boxed_local(),
+        repeat("tunnels", SLOW, async || tunnels::round(cx).await).boxed_local(),
         nodes::run(cx).boxed_local(),
         pools::run(cx).boxed_local(),
         volumes::run(cx).boxed_local(),

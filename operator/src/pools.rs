@@ -19,9 +19,10 @@ use serde_json::{Value, json};
 
 use crate::SLOW;
 use crate::config::PoolValues;
-use crate::context::{Context, Errors, annotation, label, repeat};
+use crate::context::{Context, annotation, label};
 use crate::nodes::host_disk::STORAGE_LABEL;
 use crate::resources::{API_VERSION, Custom as _, PoolSpec, StoragePool, is_object_name};
+use crate::rounds::{Errors, repeat};
 use crate::status::{self, Condition};
 use crate::volumes::persistent_volumes;
 
@@ -35,8 +36,8 @@ const REPLICAS_DEFAULT: u32 = 3;
 
 pub async fn run(cx: &Context) {
     let resources = Cache::watch(cx.api.own::<StoragePool>(), "", |_| (), None);
-    resources.ready().await;
-    repeat("follow the pools", SLOW, async || {
+    repeat("pools", SLOW, async || {
+        resources.ready().await;
         let resources = resources.objects();
         let (pools, mut errors) = (cx.metadata.pools().await?, Errors::default());
         for resource in &resources {

@@ -20,9 +20,10 @@ use kube::api::PropagationPolicy;
 use serde_json::json;
 
 use crate::FAST;
-use crate::context::{COMPONENT, Context, Errors, age_seconds, label, repeat};
+use crate::context::{COMPONENT, Context, age_seconds, label};
 use crate::members::survey::claim_reference;
 use crate::resources::{Custom as _, VolumeRevert, VolumeSnapshot, VolumeSnapshotContent};
+use crate::rounds::{Errors, repeat};
 use crate::status::{self, Condition};
 use crate::volumes::volume_id;
 
@@ -62,8 +63,8 @@ fn job_name(cx: &Context, request: &VolumeRevert) -> String {
 pub async fn run(cx: &Context) {
     let requests = Cache::watch(cx.api.all::<VolumeRevert>(), "", |_| (), None);
     let jobs = Cache::watch(cx.api.own::<Job>(), &job_selector(cx), |_| (), None);
-    requests.ready().await;
-    repeat("follow the reverts", FAST, async || {
+    repeat("reverts", FAST, async || {
+        requests.ready().await;
         let (mut open, mut errors) = (requests.objects(), Errors::default());
         open.retain(|request| {
             !matches!(

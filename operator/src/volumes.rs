@@ -20,9 +20,10 @@ use kube::ResourceExt as _;
 use serde_json::{Value, json};
 
 use crate::SLOW;
-use crate::context::{Context, Errors, repeat};
+use crate::context::Context;
 use crate::members::survey::claim_reference;
 use crate::resources::{API_VERSION, StorageVolume, is_object_name};
+use crate::rounds::{Errors, repeat};
 use crate::status::{self, Condition};
 
 /// Longer than an election or a rolling update keeps the metadata cluster from responding.
@@ -65,9 +66,9 @@ pub async fn run(cx: &Context) {
     let selector = cx.config.selector();
     let resources = Cache::watch(cx.api.own::<StorageVolume>(), &selector, |_| (), None);
     let pods = Cache::watch(cx.api.all::<Pod>(), "", keep_claims, None);
-    tokio::join!(resources.ready(), pods.ready());
     let mut responded = Instant::now();
-    let statuses = repeat("follow the volumes", SLOW, async || {
+    let statuses = repeat("volumes", SLOW, async || {
+        resources.ready().await;
         let listed =
             async { anyhow::Ok((cx.metadata.volumes().await?, cx.metadata.disks().await?)) };
         match listed.await {
@@ -79,14 +80,11 @@ pub async fn run(cx: &Context) {
             Err(error) => disclaim(cx, &resources.objects()).await.and(Err(error)),
         }
     });
-    tokio::join!(
-        statuses,
-        repeat("report the pods", PODS_PAUSE, async || report_pods(
-            cx,
-            &pods.objects()
-        )
-        .await)
-    );
+    let reports = repeat("pods", PODS_PAUSE, async || {
+        pods.ready().await;
+        report_pods(cx, &pods.objects()).await
+    });
+    tokio::join!(statuses, reports);
 }
 
 async fn publish(

@@ -177,3 +177,14 @@ tests:
               runbook_url: docs/runbooks/AshlarVolumeErrors.md
               summary: Volume v (shop/db) on n1 returns I/O errors
               description: Usually its disks are full, or a block is corrupt on all replicas.
+  - interval: 1m
+    input_series:
+      - { series: 'ashlar_operator_success_age_seconds{namespace="ashlar-system",controller="nodes"}', values: 0+60x20 }
+      - { series: 'ashlar_operator_success_age_seconds{namespace="ashlar-system",controller="pools"}', values: 0+60x12 2x8 }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="AshlarOperatorControllerFailing"}) or vector(0)
+        eval_time: 14m
+        exp_samples: [{ value: 0, labels: "{}" }]
+      - expr: count by (controller) (ALERTS{alertname="AshlarOperatorControllerFailing",alertstate="firing"})
+        eval_time: 18m
+        exp_samples: [{ value: 1, labels: '{controller="nodes"}' }]

@@ -21,7 +21,8 @@ use serde_json::json;
 
 use super::authority::{Authority, CA_KEY_FILE};
 use crate::config::NodeCertificates;
-use crate::context::{Context, Errors, repeat};
+use crate::context::Context;
+use crate::rounds::{Errors, repeat};
 
 /// The label by which the signer finds its requests.
 pub const LABEL: &str = "ashlar.io/node-certificate";
@@ -50,7 +51,8 @@ pub async fn run(cx: &Context) {
             && status.certificate.is_none()
             && is_approval
     };
-    repeat("sign node certificates", PAUSE, async || {
+    repeat("certificates", PAUSE, async || {
+        requests.ready().await;
         let mut errors = Errors::default();
         for request in requests.objects().into_iter().filter(is_open) {
             errors.note(name_of(&*request), answer(cx, settings, &request).await);

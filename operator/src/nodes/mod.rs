@@ -20,10 +20,11 @@ use tonic::Code;
 
 use self::departure::{Facts, Step};
 use self::guard::Guard;
-use crate::context::{COMPONENT, Context, Errors, age_seconds, annotation, repeat};
+use crate::context::{COMPONENT, Context, age_seconds, annotation};
 use crate::members::plan::Home;
 use crate::members::survey::Survey;
 use crate::resources::StorageNode;
+use crate::rounds::{Errors, repeat};
 use crate::scheduling::is_cordoned;
 use crate::{FAST, SLOW};
 
@@ -111,12 +112,11 @@ pub async fn run(cx: &Context) {
         resources: Cache::watch(cx.api.own(), "", |_| (), None),
         file_problems: RefCell::default(),
     };
-    tokio::join!(controller.budgets.ready(), controller.resources.ready());
     let files = async {
         let Some(settings) = &cx.config.host_disk else {
             return;
         };
-        repeat("create disk files", SLOW, async || {
+        repeat("disk-files", SLOW, async || {
             controller
                 .file_problems
                 .replace(host_disk::round(cx, settings).await?);
@@ -126,7 +126,7 @@ pub async fn run(cx: &Context) {
     };
     tokio::join!(
         files,
-        repeat("follow the nodes", FAST, async || controller.round().await)
+        repeat("nodes", FAST, async || controller.round().await)
     );
 }
 
@@ -157,6 +157,7 @@ fn by_node(pods: &[Arc<Pod>]) -> BTreeMap<&str, &Pod> {
 
 impl Controller<'_> {
     async fn round(&self) -> anyhow::Result<()> {
+        tokio::join!(self.budgets.ready(), self.resources.ready());
         let (cx, mut errors) = (self.cx, Errors::default());
         let records = errors.note("metadata", Records::read(cx).await);
         let (is_known, records) = (records.is_some(), records.unwrap_or_default());
