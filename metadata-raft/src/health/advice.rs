@@ -11,7 +11,7 @@ use super::status::{disk_name, is_attachment_stuck, node_name};
 use super::volume::{Fault, describe, fault, lacks_slots, usable};
 use super::waits::{Operation, Wait};
 use crate::leader::liveness::{View, layers};
-use crate::model::{Group, Volume};
+use crate::model::{self, Group, Volume};
 use crate::planner::DiskView as _;
 use crate::planner::obstacle::{self, Obstacle};
 use crate::planner::placement::replacement::place_move;
@@ -207,14 +207,25 @@ impl Adviser<'_> {
                 "The daemons take turns. Check `ashlar cluster status` and their logs.",
             ));
         }
-        if self.volume.holder.is_none() {
-            return Some(match self.view.state.may_be_cared_for(self.volume) {
-                true => running("its turn for a maintenance attachment by a storage daemon"),
-                false => advice("a client to open the volume", "Attach the volume."),
-            });
+        match self.view.state.maintenance(self.volume).obstacle {
+            _ if self.volume.is_in_care() => None,
+            None => Some(running(
+                "its turn for a maintenance attachment by a storage daemon",
+            )),
+            Some(model::Obstacle::Primary { .. }) => {
+                is_attachment_stuck(self.view, self.volume).then(|| self.attachment())
+            }
+            Some(model::Obstacle::NoData) => {
+                Some(advice("a client to open the volume", "Attach the volume."))
+            }
+            Some(model::Obstacle::Upgrade(feature)) => Some(advice(
+                format!(
+                    "a client to open the volume, or feature level {}",
+                    feature.level()
+                ),
+                "Attach the volume, or finish the upgrade.",
+            )),
         }
-        let is_stuck = !self.volume.is_in_care() && is_attachment_stuck(self.view, self.volume);
-        is_stuck.then(|| self.attachment())
     }
 
     fn rebuild(&self, disk: DiskId) -> Advice {

@@ -16,7 +16,7 @@ use ashlar_proto::ids::{NodeId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
 
 use super::liveness::View;
-use crate::model::{State, Volume};
+use crate::model::{Job, State, Volume};
 use crate::planner::offline_rebuild::attempts::Unreached;
 use crate::planner::offline_rebuild::{self, Caps, Orders, Turns};
 
@@ -100,15 +100,18 @@ impl MaintenanceBoard {
         let ordered = board.orders.as_ref()?.get(&node);
         let volumes = ordered.into_iter().flatten();
         let volumes = volumes.filter_map(|id| state.volume(*id));
-        // Skip work that completed since the last round.
-        let volumes = volumes.filter(|v| v.is_in_care() || state.is_to_be_cared_for(v));
-        // An unpublish waits for the clean close (W12), so a longer job resumes after it.
-        let is_revoking = |v: &Volume| state.is_left_open(v) && board.awaited.contains_key(&v.id);
-        let volumes = volumes.map(|v| pb::Care {
-            volume_id: v.id.to_vec(),
-            volume_name: v.name.clone(),
-            first_open: !v.opened_once,
-            only_open: !state.is_to_be_held(v) || is_revoking(v),
+        let volumes = volumes.filter_map(|v| {
+            let maintenance = state.maintenance(v);
+            let job = maintenance.due();
+            // An unpublish waits for the clean close (W12), so a longer job resumes after it.
+            let is_revoking = maintenance.is_due(Job::Fence) && board.awaited.contains_key(&v.id);
+            // Skip work that completed since the last round.
+            (v.is_in_care() || job.is_some()).then(|| pb::Care {
+                volume_id: v.id.to_vec(),
+                volume_name: v.name.clone(),
+                first_open: !v.opened_once,
+                only_open: is_revoking || !matches!(job, Some(Job::Rebuild | Job::Scrub)),
+            })
         });
         Some(pb::CareOrders {
             volumes: volumes.collect(),

@@ -12,7 +12,7 @@ use ashlar_proto::floor::Floor;
 use ashlar_proto::ids::{ClientId, DiskId, Epoch, ReplicaState, VolumeId};
 
 use super::State;
-use super::apply::volume::not_current;
+use super::attachment::not_current;
 use super::command::{Answer, Response};
 use super::image::Record;
 use super::refusal::Refusal;

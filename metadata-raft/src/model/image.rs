@@ -10,12 +10,12 @@
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
-use ashlar_proto::ids::Epoch;
+use ashlar_proto::ids::{Epoch, VolumeId};
 
 use super::invariants::check_volume;
 pub(super) use super::stored::record::Record;
 use super::tickets::Tickets;
-use super::{State, check_state};
+use super::{State, VolumeRecord, check_state};
 
 /// Version of the form. Every release has written this one.
 pub const IMAGE_VERSION: u32 = 3;
@@ -74,21 +74,12 @@ impl State {
             answers: self.answers.clone(),
             schedules: self.schedules.clone(),
             verifications: self.verifications.clone(),
-            promotions: self.promotions.clone(),
-            scrubs: self.scrubs.clone(),
             tickets: self.tickets.clone(),
             level: self.level.clone(),
-            limits: self.limits.clone(),
-            migrations: self.migrations.clone(),
-            idle: self.idle.clone(),
-            sharing: self.sharing.clone(),
-            absent: self.absent.clone(),
-            returning: self.returning.clone(),
             departures: self.departures.clone(),
             floors: self.floors.clone(),
-            rebuilt: self.rebuilt.clone(),
-            splits: self.splits.clone(),
-            trash: self.trash.clone(),
+            records: self.records.clone(),
+            trash_retentions: self.trash_retentions.clone(),
             mirrors: self.mirrors.clone(),
             ..Self::default()
         }
@@ -149,18 +140,15 @@ impl State {
             .services()
             .iter()
             .try_for_each(|(p, s)| put(Record::Service(*p, *s)))?;
-        self.promotions
-            .iter()
-            .flat_map(|(v, all)| all.iter().map(move |p| (*v, p)))
-            .try_for_each(|(v, p)| put(Record::Promotion(v, p.clone())))?;
-        self.scrubs
-            .by_volume()
-            .iter()
-            .try_for_each(|(v, s)| put(Record::Scrub(*v, *s)))?;
-        self.scrubs
-            .checkpoints()
-            .iter()
-            .try_for_each(|(v, c)| put(Record::ScrubCheckpoint(*v, *c)))?;
+        for (volume, record) in self.records.iter() {
+            for promotion in &record.promotions {
+                put(Record::Promotion(volume, promotion.clone()))?;
+            }
+        }
+        self.put_each(&mut put, |v, r| Some(Record::Scrub(v, r.scrub?)))?;
+        self.put_each(&mut put, |v, r| {
+            Some(Record::ScrubCheckpoint(v, **r.scrub_checkpoint.as_ref()?))
+        })?;
         // A cluster that never had any has images that older programs read.
         if self.tickets != Tickets::default() {
             put(Record::Tickets(self.tickets.clone()))?;
@@ -169,45 +157,39 @@ impl State {
         self.level
             .iter()
             .try_for_each(|(l, release)| put(Record::Level(*l, release.clone())))?;
-        self.limits
-            .iter()
-            .try_for_each(|(v, l)| put(Record::Limits(*v, *l)))?;
-        self.migrations
-            .iter()
-            .try_for_each(|(v, m)| put(Record::Migration(*v, *m)))?;
-        self.idle
-            .iter()
-            .try_for_each(|(v, since)| put(Record::Idle(*v, *since)))?;
-        self.sharing
-            .iter()
-            .try_for_each(|(v, s)| put(Record::Sharing(*v, s.clone())))?;
-        self.absent
-            .iter()
-            .try_for_each(|(v, a)| put(Record::Absent(*v, a.clone())))?;
+        self.put_each(&mut put, |v, r| {
+            (!r.settings.limits.is_none()).then_some(Record::Limits(v, r.settings.limits))
+        })?;
+        self.put_each(&mut put, |v, r| Some(Record::Migration(v, r.migration?)))?;
+        self.put_each(&mut put, |v, r| Some(Record::Idle(v, r.idle_since?)))?;
+        self.put_each(&mut put, |v, _| {
+            Some(Record::Sharing(v, self.sharing(v)?.clone()))
+        })?;
+        self.put_each(&mut put, |v, _| {
+            Some(Record::Absent(v, self.absent(v)?.clone()))
+        })?;
         self.topology
             .generations()
             .iter()
             .try_for_each(|(d, g)| put(Record::Generation(*d, *g)))?;
         self.floors.records().try_for_each(&mut put)?;
-        self.rebuilt.records().try_for_each(&mut put)?;
-        self.splits
-            .iter()
-            .try_for_each(|(v, s)| put(Record::Split(*v, *s)))?;
-        for (pool, seconds) in &self.trash.retentions {
+        self.put_each(&mut put, |v, r| {
+            (!r.rebuilt.is_empty()).then(|| Record::Rebuilt(v, r.rebuilt.clone()))
+        })?;
+        self.put_each(&mut put, |v, r| Some(Record::Split(v, r.first_split?)))?;
+        for (pool, seconds) in &self.trash_retentions {
             put(Record::TrashRetention(*pool, *seconds))?;
         }
-        for (volume, entry) in &self.trash.entries {
-            put(Record::Trashed(*volume, *entry))?;
-        }
+        self.put_each(&mut put, |v, r| Some(Record::Trashed(v, r.trash?)))?;
         for mirror in self.mirrors.iter() {
             put(Record::Mirror(mirror.clone()))?;
         }
         if self.mirrors.retired > Epoch(0) {
             put(Record::RetiredEpoch(self.mirrors.retired))?;
         }
-        for (volume, grant) in &self.returning {
-            put(Record::Returning(*volume, grant.clone()))?;
-        }
+        self.put_each(&mut put, |v, r| {
+            Some(Record::Returning(v, r.clients.returning()?.clone()))
+        })?;
         self.departures.records().try_for_each(&mut put)?;
         for (volume, attributes) in &self.mirrors.followed {
             put(Record::Followed(*volume, attributes.clone()))?;
@@ -219,6 +201,16 @@ impl State {
         out.write_all(&(bytes.len() as u32).to_le_bytes())?;
         out.write_all(&bytes)?;
         Ok(())
+    }
+
+    /// Writes one part of every volume's record.
+    fn put_each(
+        &self,
+        put: impl FnMut(Record) -> Result<(), ImageError>,
+        part: impl Fn(VolumeId, &VolumeRecord) -> Option<Record>,
+    ) -> Result<(), ImageError> {
+        let mut parts = self.records.iter().filter_map(|(id, r)| part(id, r));
+        parts.try_for_each(put)
     }
 
     /// Reads an image up to its end record, and checks it.
@@ -284,39 +276,46 @@ impl State {
                 self.topology.set_service(part, service);
             }
             Record::Promotion(volume, promotion) => {
-                self.promotions.entry(volume).or_default().push(promotion);
+                self.records
+                    .update(volume, |r| r.promotions.push(promotion));
             }
-            Record::Scrub(volume, scrub) => self.scrubs.insert(volume, scrub),
+            Record::Scrub(volume, scrub) => self.records.update(volume, |r| r.scrub = Some(scrub)),
             Record::ScrubCheckpoint(volume, checkpoint) => {
-                self.scrubs.set_checkpoint(volume, checkpoint);
+                self.records
+                    .update(volume, |r| r.scrub_checkpoint = Some(checkpoint.into()));
             }
             Record::Tickets(tickets) => self.tickets = tickets,
             Record::Level(level, release) => self.level = Some((level, release)),
             Record::Limits(volume, limits) => self.put_limits(volume, limits),
             Record::Migration(volume, migration) => {
-                self.migrations.insert(volume, migration);
+                self.records
+                    .update(volume, |r| r.migration = Some(migration));
             }
             Record::Idle(volume, since) => {
-                self.idle.insert(volume, since);
+                self.records.update(volume, |r| r.idle_since = Some(since));
             }
-            Record::Sharing(volume, sharing) => self.put_sharing(volume, sharing),
-            Record::Absent(volume, client) => self.put_absent(volume, Some(client)),
+            Record::Sharing(volume, _)
+            | Record::Absent(volume, _)
+            | Record::Returning(volume, _) => {
+                self.restore_clients(volume, record);
+            }
             Record::Generation(disk, generation) => {
                 self.topology.raise_generation(disk, generation);
             }
             Record::Floor(volume, floor) => self.floors.restore(volume, floor),
             Record::LinkFloor(clone, floor) => self.floors.restore_link(clone, floor),
-            Record::Rebuilt(volume, disks) => self.rebuilt.restore(volume, disks),
-            Record::Split(volume, first) => drop(self.splits.insert(volume, first)),
+            Record::Rebuilt(volume, disks) => self.records.update(volume, |r| r.rebuilt = disks),
+            Record::Split(volume, first) => {
+                self.records.update(volume, |r| r.first_split = Some(first))
+            }
             Record::TrashRetention(pool, seconds) => {
-                self.trash.retentions.insert(pool, seconds);
+                self.trash_retentions.insert(pool, seconds);
             }
             Record::Trashed(volume, entry) => {
-                self.trash.entries.insert(volume, entry);
+                self.records.update(volume, |r| r.trash = Some(entry));
             }
             Record::Mirror(mirror) => self.mirrors.insert(Arc::unwrap_or_clone(mirror)),
             Record::RetiredEpoch(epoch) => self.mirrors.retired = epoch,
-            Record::Returning(volume, grant) => drop(self.returning.insert(volume, grant)),
             Record::Departure(node, departure) => {
                 self.departures.nodes.insert(node, departure);
             }

@@ -8,15 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_proto::descriptor::MAX_REPLICAS;
 use ashlar_proto::ids::{Epoch, ReplicaState, SnapshotId, SnapshotNumber};
 
-use super::apply::eviction::check_absent;
-use super::apply::handover::check_returning;
 use super::apply::modify::may_go;
-use super::apply::sharing::check_sharing;
 use super::indexes::VolumeIndexes;
 use super::mirror::check_mirrors;
 use super::snapshot::{Snapshot, SnapshotState, Snapshots};
 use super::trash::check_trash;
 use super::volume::{AttachMode, FormatState, Group, Replica, Volume};
+use super::volume_record::check_records;
 use super::{State, validate};
 
 type Check = Result<(), String>;
@@ -349,36 +347,12 @@ pub fn check_state(state: &State) -> Check {
             )?;
         }
     }
-    check_sharing(state)?;
-    check_absent(state)?;
-    check_returning(state)?;
+    check_records(state)?;
     check_trash(state)?;
     check_mirrors(state)?;
-    indexes.count_node_uses(state.sharing.values().flat_map(|s| s.nodes()), true);
-    indexes.count_node_uses(state.absent.values().map(|a| a.node), true);
+    let nodes = state.records.iter().flat_map(|(_, r)| r.clients.nodes());
+    indexes.count_node_uses(nodes, true);
     require(indexes == state.indexes, "indexes of volumes")?;
-    state.scrubs.check(|id| state.volumes.contains_key(id))?;
-    require(
-        (state.limits.iter()).all(|(v, l)| state.volumes.contains_key(v) && !l.is_none()),
-        "QoS limits are empty or refer to a missing volume",
-    )?;
-    require(
-        (state.migrations.iter()).all(|(v, m)| {
-            state.volumes.contains_key(v) && state.topology.pools().contains_key(&m.to)
-        }),
-        "a migration refers to a missing volume or pool",
-    )?;
-    require(
-        (state.idle.keys()).all(|v| state.volumes.get(v).is_some_and(|v| state.is_idle(v))),
-        "an attached volume is not idle",
-    )?;
-    require(
-        state.promotions.iter().all(|(id, all)| {
-            let groups = state.volumes.get(id).map_or(0, |v| v.groups.len());
-            !all.is_empty() && all.iter().all(|p| (p.group.0 as usize) < groups)
-        }),
-        "a promotion record is empty or refers to a missing volume",
-    )?;
     check_snapshots(state)?;
     state.topology.check().map_err(str::to_owned)
 }

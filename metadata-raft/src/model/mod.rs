@@ -2,13 +2,14 @@
 //!
 //! Architecture invariants:
 //! - No clock, no randomness, no I/O: everything comes in the command. The simulator runs this very code.
-//! - Every change of a volume goes through [`State::install`], which keeps the derived indexes and checks
+//! - Every change of a volume goes through [`State::commit`], which keeps the derived indexes and checks
 //!   the transition against `invariants` *before* it takes effect: a bug here refuses a command, it does
 //!   not break a volume.
 //! - Apply costs O(size of the volume or thing that changes), never O(number of volumes).
 //! - Derived indexes are not part of a snapshot; they are rebuilt from it.
 
 mod apply;
+mod attachment;
 mod cluster;
 mod dedup;
 mod departure;
@@ -18,7 +19,6 @@ mod floors;
 mod image;
 mod indexes;
 mod invariants;
-mod maintenance;
 pub mod mirror;
 mod rebuilt;
 pub mod recovery;
@@ -36,22 +36,24 @@ pub mod validate;
 mod verification;
 pub mod view;
 mod volume;
+mod volume_record;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{ClusterId, DiskId, Epoch, NodeId, PoolId, VolumeId};
-use ashlar_proto::limits::Limits;
 
 pub use self::apply::apply;
+pub use self::apply::attachers::attacher_id;
 pub use self::apply::force_promote::Promotion;
 pub(crate) use self::apply::force_promote::already_in_sync;
 pub use self::apply::groups::FirstSplit;
 pub use self::apply::migration::Migration;
 pub(crate) use self::apply::no_such_pool;
-pub use self::apply::publications::attacher_id;
-pub use self::apply::sharing::{Parting, Sharer, Sharing};
+use self::attachment::Transition;
+pub(crate) use self::attachment::{Job, Obstacle};
+pub use self::attachment::{Parting, Sharer, Sharing};
 pub use self::cluster::{
     Disk, Domain, FailureDomain, FlattenPolicy, Labels, Node, Part, Pool, PoolSpec, Service,
     ZONE_LABEL,
@@ -77,7 +79,6 @@ pub use self::schedule::{
     AHEAD_MS, BackupTarget, KEEP_MAX, Outcome, Run, Schedule, ScheduleId, Schedules, Target,
     UpdateSchedule,
 };
-use self::scrub::Scrubs;
 pub use self::scrub::{Scrub, ScrubCounts};
 pub use self::snapshot::{Snapshot, SnapshotGroup, SnapshotState, Snapshots};
 use self::stored::command;
@@ -89,6 +90,7 @@ pub use self::volume::{
     AttachMode, Attachment, Format, FormatState, Group, Parent, Replica, Source, Volume,
     share_bytes,
 };
+use self::volume_record::{VolumeRecord, VolumeRecords};
 
 /// What a command changed, for watchers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -109,32 +111,17 @@ pub struct State {
     cluster: ClusterId,
     topology: Topology,
     volumes: BTreeMap<VolumeId, Arc<Volume>>,
+    records: VolumeRecords,
     snapshots: Snapshots,
     /// Former replicas whose data a disk is still to drop, with the volume's epoch at that time.
     garbage: BTreeMap<(DiskId, VolumeId), Epoch>,
     answers: RecentAnswers,
     schedules: Schedules,
     verifications: BTreeMap<ScheduleId, Verification>,
-    /// Replicas that became the truth without being in sync, of volumes that have (or had) such.
-    promotions: BTreeMap<VolumeId, Vec<Promotion>>,
-    scrubs: Scrubs,
-    /// Of volumes that have any.
-    limits: BTreeMap<VolumeId, Limits>,
-    /// Of volumes on their way to another pool.
-    migrations: BTreeMap<VolumeId, Migration>,
-    /// Since when nobody uses a volume, in the leader's time; without those of which nobody noted it yet.
-    idle: BTreeMap<VolumeId, u64>,
-    /// Of volumes that clients use together.
-    sharing: BTreeMap<VolumeId, Sharing>,
-    /// Of volumes whose client was set aside: what it was granted (R11).
-    absent: BTreeMap<VolumeId, Attachment>,
-    /// Grants of clients that closed a published volume for a restart, while its epoch is unchanged.
-    returning: BTreeMap<VolumeId, Attachment>,
     departures: departure::Departures,
     floors: Floors,
-    rebuilt: rebuilt::Rebuilt,
-    splits: BTreeMap<VolumeId, FirstSplit>,
-    trash: trash::Trash,
+    /// Seconds, by pool; never 0.
+    trash_retentions: BTreeMap<PoolId, u64>,
     mirrors: mirror::Mirrors,
     tickets: Tickets,
     /// What every member, daemon and volume client speaks, and the release that raised it; `None`: the first level.
@@ -373,15 +360,26 @@ impl State {
     }
 
     /// Replaces (or adds) a volume after checking the transition; counts its revision.
-    fn install(&mut self, mut next: Volume) -> Result<Arc<Volume>, Refusal> {
-        self.check_next(&mut next)?;
+    fn commit(&mut self, mut next: Transition) -> Result<Arc<Volume>, Refusal> {
+        self.check_next(&mut next.volume)?;
         Ok(self.put(next))
     }
 
-    /// [`Self::install`] for several different volumes: all of them or none.
-    fn install_all(&mut self, mut nexts: Vec<Volume>) -> Result<Vec<Arc<Volume>>, Refusal> {
-        nexts.iter_mut().try_for_each(|n| self.check_next(n))?;
+    /// [`Self::commit`] for several different volumes: all of them or none.
+    fn commit_all(&mut self, mut nexts: Vec<Transition>) -> Result<Vec<Arc<Volume>>, Refusal> {
+        nexts
+            .iter_mut()
+            .try_for_each(|n| self.check_next(&mut n.volume))?;
         Ok(nexts.into_iter().map(|n| self.put(n)).collect())
+    }
+
+    /// [`Self::commit`] of a change that leaves the clients alone.
+    fn install(&mut self, next: Volume) -> Result<Arc<Volume>, Refusal> {
+        self.commit(self.update(next))
+    }
+
+    fn install_all(&mut self, nexts: Vec<Volume>) -> Result<Vec<Arc<Volume>>, Refusal> {
+        self.commit_all(nexts.into_iter().map(|n| self.update(n)).collect())
     }
 
     fn check_next(&self, next: &mut Volume) -> Result<(), Refusal> {
@@ -396,7 +394,8 @@ impl State {
         })
     }
 
-    fn put(&mut self, next: Volume) -> Arc<Volume> {
+    fn put(&mut self, next: Transition) -> Arc<Volume> {
+        let next = self.conclude(next);
         let before = self.volumes.get(&next.id).cloned();
         let same_layers = before.as_ref().is_some_and(|b| {
             b.layers == next.layers
@@ -409,19 +408,24 @@ impl State {
         self.floors.follow(&next, before.is_none());
         if let Some(before) = before {
             if self.supports(Feature::RebuiltReplicas) {
-                self.rebuilt.follow(&before, &next);
+                self.records
+                    .update(next.id, |r| rebuilt::follow(&mut r.rebuilt, &before, &next));
             }
-            self.follow_handover(&before, &next);
             self.indexes.update(&before, false);
         }
         let next = Arc::new(next);
         self.indexes.update(&next, true);
-        if !next.is_unused() {
-            self.idle.remove(&next.id);
+        if !next.is_unused() && self.idle_since(next.id).is_some() {
+            self.records.update(next.id, |r| r.idle_since = None);
         }
         self.volumes.insert(next.id, next.clone());
         self.note(Change::Volume(next.id));
         next
+    }
+
+    fn put_record(&mut self, id: VolumeId, record: VolumeRecord) {
+        self.set_clients(id, record.clients.clone());
+        self.records.update(id, |old| *old = record);
     }
 
     /// Removes a volume with its snapshots, and remembers what its disks are to drop; what was kept for it alone goes, too.
@@ -429,17 +433,9 @@ impl State {
         self.indexes.update(volume, false);
         self.volumes.remove(&volume.id);
         self.snapshots.remove_volume(volume.id);
-        self.promotions.remove(&volume.id);
-        self.scrubs.remove(volume.id);
-        self.limits.remove(&volume.id);
-        self.migrations.remove(&volume.id);
-        self.idle.remove(&volume.id);
+        self.put_record(volume.id, VolumeRecord::default());
         self.floors.remove(volume.id);
-        self.rebuilt.clear(volume.id);
-        self.splits.remove(&volume.id);
         self.retire_epoch(volume.epoch);
-        self.put_sharing(volume.id, Sharing::default());
-        self.put_absent(volume.id, None);
         self.layers_generation += u64::from(volume.layers.revision > 0);
         for disk in volume.disks() {
             if !planted(PlantedBug::RemainsForgotten) {

@@ -5,91 +5,21 @@
 //! - Only the holder ends one, under its epoch and by its number: what a former holder found counts for nothing.
 //! - Only a running scrub has a checkpoint. A delayed or repeated one never replaces a later one.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::scrub::ScrubCheckpoint;
 pub use ashlar_proto::scrub::ScrubCounts;
 
-use super::apply::volume::not_current;
+use super::attachment::not_current;
 use super::command::{Answer, EndScrub, Response, SaveScrub};
 use super::refusal::Refusal;
 pub use super::stored::volume::Scrub;
 use super::volume::Volume;
 use super::{Feature, State, validate};
 
-/// The scrubs of all volumes.
-#[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub(super) struct Scrubs {
-    by_volume: BTreeMap<VolumeId, Scrub>,
-    checkpoints: BTreeMap<VolumeId, ScrubCheckpoint>,
-    /// Derived from `by_volume`.
-    running: BTreeSet<VolumeId>,
-}
-
-impl Scrubs {
-    pub(super) fn by_volume(&self) -> &BTreeMap<VolumeId, Scrub> {
-        &self.by_volume
-    }
-
-    pub(super) fn checkpoints(&self) -> &BTreeMap<VolumeId, ScrubCheckpoint> {
-        &self.checkpoints
-    }
-
-    pub(super) fn is_running(&self, volume: VolumeId) -> bool {
-        self.running.contains(&volume)
-    }
-
-    pub(super) fn insert(&mut self, volume: VolumeId, scrub: Scrub) {
-        match scrub.running {
-            Some(_) => self.running.insert(volume),
-            None => self.running.remove(&volume),
-        };
-        self.by_volume.insert(volume, scrub);
-    }
-
-    pub(super) fn remove(&mut self, volume: VolumeId) {
-        self.by_volume.remove(&volume);
-        self.checkpoints.remove(&volume);
-        self.running.remove(&volume);
-    }
-
-    pub(super) fn set_checkpoint(&mut self, volume: VolumeId, checkpoint: ScrubCheckpoint) {
-        self.checkpoints.insert(volume, checkpoint);
-    }
-
-    /// Makes the volume's scrub start from the beginning.
-    pub(super) fn restart(&mut self, volume: VolumeId) {
-        self.checkpoints.remove(&volume);
-    }
-
-    pub(super) fn restart_all(&mut self) {
-        self.checkpoints.clear();
-    }
-
-    /// Checks the invariants and the index; the error names the broken one.
-    pub(super) fn check(&self, exists: impl Fn(&VolumeId) -> bool) -> Result<(), &'static str> {
-        let running = self.by_volume.iter().filter(|(_, s)| s.running.is_some());
-        if !self.by_volume.keys().all(exists) {
-            Err("a scrub without volume")
-        } else if !running.map(|(volume, _)| volume).eq(&self.running) {
-            Err("index of running scrubs")
-        } else if !self.checkpoints.keys().all(|v| self.running.contains(v)) {
-            Err("a scrub checkpoint without a running scrub")
-        } else {
-            Ok(())
-        }
-    }
-}
-
 impl State {
     /// What is known of a volume's scrubs.
     pub fn scrub(&self, volume: VolumeId) -> Scrub {
-        self.scrubs
-            .by_volume
-            .get(&volume)
-            .copied()
-            .unwrap_or_default()
+        self.records.of(volume).scrub.unwrap_or_default()
     }
 
     /// Number of the scrub that is under way; 0: none.
@@ -100,14 +30,15 @@ impl State {
 
     /// Where the running scrub resumes; `None`: none is running, or the feature level is too low.
     pub fn scrub_checkpoint(&self, volume: VolumeId) -> Option<ScrubCheckpoint> {
-        let saved = self.scrubs.checkpoints.get(&volume).copied();
-        (self.scrubs.is_running(volume) && self.supports(Feature::ScrubCheckpoints))
+        let record = self.records.of(volume);
+        let saved = record.scrub_checkpoint.as_deref().copied();
+        (record.is_scrubbing() && self.supports(Feature::ScrubCheckpoints))
             .then(|| saved.unwrap_or_default())
     }
 
     /// Volumes with a scrub under way.
     pub fn scrubbing(&self) -> impl Iterator<Item = VolumeId> {
-        self.scrubs.running.iter().copied()
+        self.records.scrubbing()
     }
 
     /// Changes what is under way, and lets those who watch the volume know.
@@ -116,8 +47,8 @@ impl State {
             return Ok(());
         };
         self.install(Volume::clone(&volume))?;
-        self.scrubs.insert(id, scrub);
-        self.scrubs.restart(id);
+        self.records
+            .update(id, |r| (r.scrub, r.scrub_checkpoint) = (Some(scrub), None));
         Ok(())
     }
 
@@ -168,7 +99,9 @@ impl State {
         if save.checkpoint.sequence > saved.sequence {
             // The new revision acknowledges the checkpoint through the primary's watch.
             self.install(Volume::clone(&volume))?;
-            self.scrubs.set_checkpoint(save.volume, save.checkpoint);
+            let checkpoint = Some(Box::new(save.checkpoint));
+            self.records
+                .update(save.volume, |r| r.scrub_checkpoint = checkpoint);
         }
         Ok(Answer::Done)
     }
@@ -193,7 +126,7 @@ impl State {
                 ..scrub
             };
             if end.counts.unmended_blocks == 0 && end.counts.skipped_chunks == 0 {
-                self.rebuilt.clear(end.volume);
+                self.records.update(end.volume, |r| r.rebuilt.clear());
             }
             self.put_scrub(end.volume, next)?;
         }

@@ -4,8 +4,6 @@
 //! - A volume in the trash is hidden, so it keeps its replicas and has no users.
 //! - Only a purge removes it, even after its last snapshot is gone.
 
-use std::collections::BTreeMap;
-use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
 use ashlar_proto::ids::{PoolId, VolumeId};
@@ -19,23 +17,15 @@ use super::{State, validate};
 
 const RETENTION_DAYS_MAX: u64 = 3650;
 
-/// The trash of all pools.
-#[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub(super) struct Trash {
-    /// Seconds; never 0.
-    pub retentions: BTreeMap<PoolId, u64>,
-    pub entries: BTreeMap<VolumeId, TrashEntry>,
-}
-
 impl State {
     /// Seconds that a pool's deleted volumes stay in the trash; 0 if they skip it.
     pub fn trash_retention(&self, pool: PoolId) -> u64 {
-        self.trash.retentions.get(&pool).copied().unwrap_or(0)
+        self.trash_retentions.get(&pool).copied().unwrap_or(0)
     }
 
     /// The entry of a volume that is in the trash.
     pub fn trash_entry(&self, volume: VolumeId) -> Option<TrashEntry> {
-        self.trash.entries.get(&volume).copied()
+        self.records.of(volume).trash
     }
 
     /// The volumes in the trash, by id.
@@ -45,8 +35,8 @@ impl State {
 
     /// Those with a higher id than `after`.
     pub fn trash_after(&self, after: VolumeId) -> impl Iterator<Item = (&Arc<Volume>, TrashEntry)> {
-        let entries = self.trash.entries.range((Excluded(after), Unbounded));
-        entries.filter_map(|(id, entry)| Some((self.volumes.get(id)?, *entry)))
+        let ids = self.records.trashed_after(after);
+        ids.filter_map(|id| self.volume(id).zip(self.trash_entry(id)))
     }
 
     /// Whether a volume was deleted, and neither a snapshot nor the trash keeps it.
@@ -63,8 +53,8 @@ impl State {
         let pool = self.pool_by_name(pool).ok_or_else(|| no_such_pool(pool))?;
         let pool = pool.clone();
         match seconds {
-            0 => self.trash.retentions.remove(&pool.id),
-            _ => self.trash.retentions.insert(pool.id, seconds),
+            0 => self.trash_retentions.remove(&pool.id),
+            _ => self.trash_retentions.insert(pool.id, seconds),
         };
         Ok(Answer::Pool(pool))
     }
@@ -83,7 +73,7 @@ impl State {
             deleted_unix_ms: now_unix_ms,
             expires_unix_ms: now_unix_ms.saturating_add(retention.saturating_mul(1000)),
         };
-        self.trash.entries.insert(id, entry);
+        self.records.update(id, |r| r.trash = Some(entry));
         Ok(Answer::Done)
     }
 
@@ -95,15 +85,15 @@ impl State {
             name.clone_into(&mut next.name);
         }
         self.check_name_is_free(&next.name)?;
-        self.trash.entries.remove(&id);
+        self.records.update(id, |r| r.trash = None);
         // Otherwise it would count as an orphan before it has a claim again.
-        self.idle.remove(&id);
+        self.records.update(id, |r| r.idle_since = None);
         // Its clones are no longer orphaned (C7).
         self.layers_generation += 1;
         // `install` forbids these two changes to every other command.
         next.hidden = false;
         next.revision += 1;
-        Ok(Answer::Volume(self.put(next)))
+        Ok(Answer::Volume(self.put(self.update(next))))
     }
 
     /// D3, on request.
@@ -125,7 +115,7 @@ impl State {
     }
 
     fn purge(&mut self, id: VolumeId) {
-        self.trash.entries.remove(&id);
+        self.records.update(id, |r| r.trash = None);
         let volume = self.volumes.get(&id).filter(|v| self.is_unreferenced(v));
         if let Some(volume) = volume.cloned() {
             self.uninstall(&volume);
@@ -144,14 +134,10 @@ impl State {
 
 /// Checks the trash against the pools and volumes.
 pub(super) fn check_trash(state: &State) -> Result<(), String> {
-    let is_hidden = |id| state.volumes.get(id).is_some_and(|v| v.hidden);
-    if !state.trash.entries.keys().all(is_hidden) {
-        return Err("a trash entry without a deleted volume".to_owned());
-    }
     if state.volumes.values().any(|v| state.is_unreferenced(v)) {
         return Err("a deleted volume has no snapshots and is not in the trash".to_owned());
     }
-    let mut retentions = state.trash.retentions.iter();
+    let mut retentions = state.trash_retentions.iter();
     match retentions
         .all(|(pool, seconds)| state.topology.pools().contains_key(pool) && *seconds > 0)
     {

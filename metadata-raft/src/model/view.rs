@@ -5,7 +5,7 @@ use ashlar_proto::ids::{DiskId, NodeId, ReplicaState};
 use ashlar_proto::rpc::metadata as pb;
 
 use super::apply::force_promote::Promotion;
-use super::apply::sharing::{Sharer, Sharing};
+use super::attachment::{Sharer, Sharing};
 use super::cluster::{Disk, FailureDomain, FlattenPolicy, Pool, PoolSpec, ZONE_LABEL};
 use super::mirror::MirrorRole;
 use super::snapshot::{Snapshot, SnapshotState};
@@ -116,7 +116,13 @@ pub fn volume(state: &State, volume: &Volume) -> pb::Volume {
                 .into()
         }),
         link_floor: state.floors().of_link(volume.id).map(Into::into),
-        rebuilt_disk_ids: state.rebuilt.of(volume.id).map(|d| d.to_vec()).collect(),
+        rebuilt_disk_ids: state
+            .records
+            .of(volume.id)
+            .rebuilt
+            .iter()
+            .map(|d| d.to_vec())
+            .collect(),
         mirror: state
             .mirrors()
             .of_volume(volume.id)

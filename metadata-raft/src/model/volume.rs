@@ -110,14 +110,6 @@ impl Volume {
         }
     }
 
-    /// Takes it from its holder. That may write until the next open fences it, which reconciles what it wrote (R1, R2).
-    pub(super) fn end_hold(&mut self) {
-        if self.holder.take().is_some() {
-            self.clean = false;
-            self.bump_epoch();
-        }
-    }
-
     /// Whether a backup is being restored to it, and it is not complete.
     pub fn is_restoring(&self) -> bool {
         self.reverting == Some(SnapshotId::NIL)
@@ -212,13 +204,6 @@ impl Volume {
     pub fn is_behind(&self) -> bool {
         let mut replicas = self.all_replicas();
         replicas.any(|(_, r)| r.state != ReplicaState::InSync)
-    }
-
-    /// Whether nobody writes to it or is about to, by what it says itself, and there is something of it on its disks.
-    /// [`super::State::may_be_cared_for`] says if that will do.
-    pub(super) fn is_quiet(&self) -> bool {
-        let is_read = !self.readers.is_empty();
-        (self.is_unused() || is_read) && self.reverting.is_none() && self.has_content()
     }
 
     /// Whether there may be anything in it: somebody held it, or it inherits. A copy of what was never opened has nothing.

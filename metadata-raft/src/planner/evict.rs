@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_proto::ids::{ClientId, Epoch, ReplicaState, VolumeId};
 
 use super::{DiskView, offline_rebuild};
-use crate::model::{AttachMode, Feature, Group, Operation, Replica, State, Volume};
+use crate::model::{Feature, Group, Obstacle, Operation, Replica, State, Volume};
 
 /// Holders that one round is about.
 pub const ROUND_MAX: usize = 100;
@@ -47,22 +47,20 @@ pub fn plan(
     let disks = state.disks().filter(|d| view.alive(d.id));
     let behind = disks.flat_map(|d| state.repairable_on(d.id));
     let behind = behind.filter_map(|id| state.volume(id));
-    let is_evictable = |mode| {
-        mode == AttachMode::Lasting
-            || (mode == AttachMode::Exclusive && state.supports(Feature::UnrestrictedMaintenance))
-    };
     let scrubbed = state.scrubbing().filter_map(|id| state.volume(id));
     let mut found = BTreeMap::new();
     for volume in state.rebuilds().chain(behind).chain(scrubbed) {
-        let holder = volume.holder.as_ref();
-        let holder = holder.filter(|h| is_evictable(h.mode) && is_silent(h.client));
-        if let Some(holder) = holder
+        if let Some(Obstacle::Primary {
+            client,
+            is_evictable: true,
+        }) = state.maintenance(volume).obstacle
+            && is_silent(client)
             && (offline_rebuild::rebuildable(state, volume, view).is_some()
                 || needs_exclusion(volume, view))
         {
             let one = Silent {
                 volume: volume.id,
-                client: holder.client,
+                client,
                 epoch: volume.epoch,
             };
             found.insert(volume.id, one);

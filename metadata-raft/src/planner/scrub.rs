@@ -43,7 +43,7 @@ fn latest(times: [u64; 2], now_unix_ms: u64) -> u64 {
 fn can_be_scrubbed(state: &State, volume: &Volume, view: &dyn DiskView) -> bool {
     let is_held = match &volume.holder {
         Some(holder) => view.holder_lives(holder),
-        None => state.may_be_cared_for(volume),
+        None => state.maintenance(volume).obstacle.is_none(),
     };
     volume.opened_once && is_held && offline_rebuild::good_copies(volume, view) > 0
 }

@@ -20,7 +20,8 @@ use ashlar_proto::volume::SILENT_FOR_GOOD;
 use crate::consensus::fault::Fault;
 use crate::context::Context;
 use crate::model::{
-    Answer, Attachment, ChangeReplicas, Command, OpenVolume, Operation, RequestKey, Volume, view,
+    Answer, Attachment, ChangeReplicas, Command, Job, OpenVolume, Operation, RequestKey, Volume,
+    view,
 };
 use crate::planner::offline_rebuild::attempts::Unreached;
 
@@ -91,7 +92,8 @@ pub(crate) async fn settle(cx: &Context, mut volumes: Vec<VolumeId>) {
     let is_unsettled = |id: &VolumeId| {
         let state = cx.consensus.state();
         let volume = state.volume(*id);
-        volume.is_some_and(|v| v.is_in_care() || (!v.clean && state.is_to_be_opened(v)))
+        volume
+            .is_some_and(|v| v.is_in_care() || (!v.clean && state.maintenance(v).is_due(Job::Open)))
     };
     // An existing maintenance attachment serves a longer job.
     volumes.retain(|id| maintenance_primary(cx, *id).is_none() && is_unsettled(id));

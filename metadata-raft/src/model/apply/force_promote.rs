@@ -40,7 +40,7 @@ impl Replica {
 impl State {
     /// What was promoted of a volume, oldest first.
     pub fn promotions(&self, volume: VolumeId) -> &[Promotion] {
-        self.promotions.get(&volume).map_or(&[], Vec::as_slice)
+        &self.records.of(volume).promotions
     }
 
     /// What has to be promoted together so that a volume's replicas on a disk are; that volume first.
@@ -194,24 +194,20 @@ impl State {
                 let gone = leave(members, command.disk, stays).into_iter();
                 left.extend(gone.map(|disk| (disk, volume.id, volume.epoch)));
             }
-            next.reader_revoked |= !next.readers.is_empty();
-            next.readers.clear();
-            next.holder = None;
-            next.clean = false;
-            next.bump_epoch();
-            done.iter_mut().for_each(|p| p.epoch = next.epoch);
-            records.push((next.id, done));
+            let next = self.revoke_grants(next);
+            done.iter_mut().for_each(|p| p.epoch = next.volume.epoch);
+            records.push((volume.id, done));
             nexts.push(next);
         }
-        nexts.extend(cancelled.volumes.into_values());
-        let installed = self.install_all(nexts)?;
+        nexts.extend(cancelled.volumes.into_values().map(|v| self.update(v)));
+        let installed = self.commit_all(nexts)?;
         for snapshot in cancelled.snapshots {
             self.snapshots.remove(snapshot);
         }
         for part in &parts {
-            self.put_absent(part.volume, None);
             // The scrub has not read the promoted replica.
-            self.scrubs.restart(part.volume);
+            self.records
+                .update(part.volume, |r| r.scrub_checkpoint = None);
             self.damage_mirror(part.volume)?;
         }
         for (disk, volume, epoch) in left {
@@ -221,9 +217,11 @@ impl State {
             }
         }
         for (volume, done) in records {
-            let kept = self.promotions.entry(volume).or_default();
-            kept.extend(done);
-            kept.drain(..kept.len().saturating_sub(KEPT_MAX));
+            self.records.update(volume, |record| {
+                let kept = &mut record.promotions;
+                kept.extend(done);
+                kept.drain(..kept.len().saturating_sub(KEPT_MAX));
+            });
         }
         let volume = installed.into_iter().find(|v| v.id == first.volume);
         let volume = volume.ok_or_else(|| Refusal::internal("the promoted volume is missing"))?;

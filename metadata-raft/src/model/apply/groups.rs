@@ -15,7 +15,7 @@ use crate::model::{State, validate};
 impl State {
     /// Whether a volume's groups were ever split.
     pub(crate) fn was_split(&self, volume: VolumeId) -> bool {
-        self.splits.contains_key(&volume)
+        self.records.of(volume).first_split.is_some()
     }
 
     /// The groups to show to a snapshot reader that needs a fixed count (G5).
@@ -26,7 +26,7 @@ impl State {
         is_session: bool,
     ) -> Vec<Group> {
         let groups = &volume.groups;
-        let Some(first) = self.splits.get(&volume.id) else {
+        let Some(first) = self.records.of(volume.id).first_split else {
             return groups.clone();
         };
         if is_session || snapshot > first.snapshot {
@@ -69,10 +69,12 @@ impl State {
         next.groups = volume.groups.iter().cycle().take(groups).cloned().collect();
         next.bump_epoch();
         let next = self.install(next)?;
-        self.splits.entry(id).or_insert(FirstSplit {
+        let split = FirstSplit {
             snapshot: next.snapshot,
             groups: count as u32,
-        });
+        };
+        self.records
+            .update(id, |r| r.first_split = r.first_split.or(Some(split)));
         Ok(Answer::Volume(next))
     }
 

@@ -47,17 +47,18 @@ impl Volume {
 impl State {
     /// Where a volume goes, if it goes anywhere.
     pub fn migration(&self, volume: VolumeId) -> Option<Migration> {
-        self.migrations.get(&volume).copied()
+        self.records.of(volume).migration
     }
 
     /// All volumes on their way to another pool.
     pub fn migrations(&self) -> impl Iterator<Item = (VolumeId, Migration)> {
-        self.migrations.iter().map(|(id, m)| (*id, *m))
+        let ids = self.records.migrating();
+        ids.filter_map(|id| Some((id, self.migration(id)?)))
     }
 
     /// The pool by whose rules replicas of a volume are placed now.
     pub fn home(&self, volume: &Volume) -> Option<&Pool> {
-        let to = self.migrations.get(&volume.id).map(|m| m.to);
+        let to = self.migration(volume.id).map(|m| m.to);
         self.pool(to.unwrap_or(volume.pool))
     }
 
@@ -100,21 +101,22 @@ impl State {
 
     /// Since when nobody uses a volume, as far as that was noted.
     pub fn idle_since(&self, volume: VolumeId) -> Option<u64> {
-        self.idle.get(&volume).copied()
+        self.records.of(volume).idle_since
     }
 
     /// Volumes that nobody uses and of which that is not noted yet.
     pub fn newly_idle(&self) -> impl Iterator<Item = VolumeId> {
         let volumes = self.volumes.values();
         let idle =
-            volumes.filter(|v| !v.hidden && self.is_idle(v) && !self.idle.contains_key(&v.id));
+            volumes.filter(|v| !v.hidden && self.is_idle(v) && self.idle_since(v.id).is_none());
         idle.map(|v| v.id)
     }
 
     pub(in crate::model) fn note_idle(&mut self, volumes: &[VolumeId], now_unix_ms: u64) -> Answer {
         for id in volumes.iter().take(validate::BATCH_MAX) {
             if self.volumes.get(id).is_some_and(|v| self.is_idle(v)) {
-                self.idle.entry(*id).or_insert(now_unix_ms);
+                self.records
+                    .update(*id, |r| r.idle_since = r.idle_since.or(Some(now_unix_ms)));
             }
         }
         Answer::Done
@@ -137,12 +139,8 @@ impl State {
         }
         let begun_unix_ms = now;
         let next = self.install(Volume::clone(&volume))?;
-        if there {
-            self.migrations.remove(&id);
-        } else {
-            let migration = Migration { to, begun_unix_ms };
-            self.migrations.insert(id, migration);
-        }
+        let migration = (!there).then_some(Migration { to, begun_unix_ms });
+        self.records.update(id, |r| r.migration = migration);
         // Its clones are made independent meanwhile.
         self.layers_generation += 1;
         Ok(Answer::Volume(next))
@@ -163,7 +161,7 @@ impl State {
         let mut next = Volume::clone(&volume);
         next.pool = to;
         let next = self.install(next)?;
-        self.migrations.remove(&id);
+        self.records.update(id, |r| r.migration = None);
         self.layers_generation += 1;
         Ok(Answer::Volume(next))
     }

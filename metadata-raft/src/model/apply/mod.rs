@@ -1,19 +1,15 @@
 //! Command dispatch, and the commands for the cluster, nodes, disks and pools.
 
+pub(super) mod attachers;
 pub(super) mod clones;
 pub(super) mod disks;
-pub(super) mod eviction;
 pub(super) mod force_promote;
 pub(super) mod groups;
-pub(super) mod handover;
 pub(super) mod labels;
 pub(super) mod migration;
 pub(super) mod modify;
-pub(super) mod publications;
-pub(super) mod readers;
 pub(super) mod replicas;
 pub(super) mod reverts;
-pub(super) mod sharing;
 pub(super) mod snapshots;
 pub(super) mod volume;
 
@@ -21,7 +17,7 @@ use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{ClusterId, DiskId, NodeId, SnapshotId, VolumeId};
 use ashlar_proto::limits::Limits;
 
-use self::volume::Purpose;
+use super::attachment::Purpose;
 use super::cluster::{Disk, Node, Pool, PoolSpec};
 use super::command::{Answer, Command, Operation, Response};
 use super::dedup::Remembered;
@@ -232,7 +228,7 @@ fn execute(state: &mut State, operation: &Operation) -> Response {
         Operation::DeleteVolume(volume) => state.delete_volume(*volume),
         Operation::OpenVolume(open) => state.open_volume(open, Purpose::Use),
         Operation::OpenToRevert(open) => state.open_volume(open, Purpose::Revert),
-        Operation::OpenToCare(open) => state.open_volume(open, Purpose::Care),
+        Operation::OpenToCare(open) => state.open_to_maintain(open),
         Operation::CloseVolume {
             volume,
             client,
@@ -578,7 +574,7 @@ impl State {
                  first"
             )));
         }
-        let coming = self.migrations.values().filter(|m| m.to == id).count();
+        let coming = self.migrations().filter(|(_, m)| m.to == id).count();
         if coming > 0 {
             return Err(Refusal::precondition(format!(
                 "{coming} volumes are migrating to pool {name}; migrate them to another pool \
@@ -586,7 +582,7 @@ impl State {
             )));
         }
         self.topology.remove_pool(id);
-        self.trash.retentions.remove(&id);
+        self.trash_retentions.remove(&id);
         Ok(Answer::Done)
     }
 

@@ -26,15 +26,16 @@ use crate::model::{State, validate};
 impl State {
     /// A volume's limits.
     pub fn limits(&self, volume: VolumeId) -> Limits {
-        self.limits.get(&volume).copied().unwrap_or_default()
+        self.records.of(volume).settings.limits
     }
 
     pub(in crate::model) fn put_limits(&mut self, volume: VolumeId, limits: Limits) {
-        if limits.is_none() {
-            self.limits.remove(&volume);
+        let limits = if limits.is_none() {
+            Limits::default()
         } else {
-            self.limits.insert(volume, limits);
-        }
+            limits
+        };
+        self.records.update(volume, |r| r.settings.limits = limits);
     }
 
     pub(in crate::model) fn modify_volume(

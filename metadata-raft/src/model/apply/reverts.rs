@@ -14,7 +14,7 @@
 use ashlar_proto::ids::{ClientId, Epoch, SnapshotId, VolumeId};
 
 use super::snapshots::busy;
-use super::volume::{detach_text, not_current};
+use crate::model::attachment::{detach_text, not_current};
 use crate::model::command::{Answer, Response};
 use crate::model::refusal::Refusal;
 use crate::model::snapshot::SnapshotState;
@@ -134,8 +134,7 @@ impl State {
             // As for a new volume, the node finds out what the backup holds.
             next.format = None;
         }
-        next.end_hold();
-        Ok(Answer::Volume(self.install(next)?))
+        Ok(Answer::Volume(self.commit(self.revoke_primary(next))?))
     }
 
     pub(in crate::model) fn end_revert(

@@ -413,8 +413,7 @@ impl State {
         let mut next = volume.clone();
         next.hidden = true;
         next.reverting = None;
-        next.end_hold();
-        self.install(next)?;
+        self.commit(self.revoke_primary(next))?;
         self.layers_generation += 1;
         Ok(())
     }

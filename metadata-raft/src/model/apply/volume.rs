@@ -1,41 +1,19 @@
-//! Volume commands: create, resize, delete, open and close.
-//!
-//! Invariants:
-//! - Every grant has a new epoch, and an open makes `Rebuilding` replicas `Stale` (R0, R1).
-//! - An open cancels the volume's pending snapshot with its whole group (S5).
+//! Volume commands: create, resize, format and delete.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use ashlar_platform::planted::{PlantedBug, planted};
-use ashlar_proto::ids::{
-    CHUNK_SIZE, ClientId, DiskId, Epoch, ReplicaState, SnapshotId, SnapshotNumber, VolumeId,
-};
+use ashlar_proto::ids::{CHUNK_SIZE, DiskId, Epoch, SnapshotId, SnapshotNumber, VolumeId};
 use ashlar_proto::layers::LayerList;
 use ashlar_proto::limits::Limits;
 
-use super::sharing::Sharing;
 use super::snapshots::busy;
+use crate::model::attachment::detach_text;
 use crate::model::cluster::{Disk, PoolSpec, Service};
-use crate::model::command::{Answer, CreateVolume, OpenVolume, Response};
+use crate::model::command::{Answer, CreateVolume, Response};
 use crate::model::refusal::Refusal;
-use crate::model::volume::{AttachMode, Attachment, Replica, Volume, share_bytes};
+use crate::model::volume::{Format, FormatState, Replica, Volume, share_bytes};
 use crate::model::{Feature, State, validate};
-
-/// What a volume is opened for.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::model) enum Purpose {
-    /// By a client that uses it.
-    Use,
-    /// The same, by one that can come back (R11).
-    Last,
-    /// To bring it back to a snapshot, to restore a backup to it, or to write a mirror's standby.
-    Revert,
-    /// By a client that uses it together with others.
-    Share,
-    /// By a storage daemon, so that replicas can be rebuilt while nobody writes to it.
-    Care,
-}
 
 impl State {
     pub(crate) fn require_volume(&self, id: VolumeId) -> Result<&Arc<Volume>, Refusal> {
@@ -373,175 +351,26 @@ impl State {
         Ok(Some(volume))
     }
 
-    pub(in crate::model) fn open_volume(
-        &mut self,
-        open: &OpenVolume,
-        purpose: Purpose,
-    ) -> Response {
-        validate::text("client_name", &open.client_name)?;
-        if open.client.is_nil() {
-            return Err(Refusal::invalid("client_id: must not be zero"));
-        }
-        let volume = match purpose {
-            Purpose::Use | Purpose::Last | Purpose::Revert | Purpose::Share => {
-                self.require_volume(open.volume)?
-            }
-            Purpose::Care => self.require_replicas(open.volume)?,
-        };
-        // Publications, multi-attach clients and a revert all outlast this attachment.
-        let is_unrestricted =
-            purpose == Purpose::Care && self.supports(Feature::UnrestrictedMaintenance);
-        // For those who share the volume, and go on doing so (W12).
-        let fences = is_unrestricted || (purpose == Purpose::Care && self.is_left_open(volume));
-        // Beside those who read it, and go on doing so (R10).
-        let is_read = purpose == Purpose::Care && !volume.readers.is_empty();
-        // For one that is away, and has it nevertheless (R11).
-        let stands_in = purpose == Purpose::Care && self.absent(volume.id).is_some();
-        if !fences && !is_read && !stands_in {
-            self.check_published(volume, open.node)?;
-        }
-        if !is_unrestricted && !is_read && !stands_in {
-            self.check_may_write(volume, open.node)?;
-        }
-        if purpose != Purpose::Revert || !self.is_mirror_owner(volume.id, open.client) {
-            if purpose != Purpose::Care {
-                self.check_not_standby(volume)?;
-            }
-            if !is_unrestricted {
-                self.check_reverting(volume, purpose == Purpose::Revert)?;
-            }
-        }
-        let in_the_way = |a: &&Attachment| a.client != open.client && a.mode != AttachMode::Care;
-        if purpose == Purpose::Care && !self.is_to_be_cared_for(volume) {
-            return Err(Refusal::precondition(format!(
-                "cannot attach volume {} for maintenance: it is in use or needs no maintenance",
-                volume.name
-            )));
-        }
-        let shares = purpose == Purpose::Share;
-        if matches!(purpose, Purpose::Use | Purpose::Last | Purpose::Revert) {
-            self.check_published_alone(volume, open.node)?;
-        }
-        if !shares && !fences && (!open.force || purpose == Purpose::Care) {
-            self.check_not_shared(volume, "open it in another mode, or take it over by force")?;
-        }
-        if let Some(other) = self.attachments(volume).find(in_the_way)
-            && !open.force
-            && !shares
-            && !is_read
-            && !stands_in
-        {
-            let how = match other.mode {
-                AttachMode::Exclusive
-                | AttachMode::Lasting
-                | AttachMode::Care
-                | AttachMode::Shared => "attached",
-                AttachMode::ReadOnly => "attached read-only",
-            };
-            return Err(Refusal::precondition(format!(
-                "volume {} is {how} by {} ({}); {}, or take it over by force",
-                volume.name,
-                other.client_name,
-                other.client,
-                detach_text(volume)
-            )));
-        }
-        // A reader that did not leave may answer reads for a lease. Nobody wrote since readers came, and who only cares does not have to wait for them.
-        let all_left = volume.readers.is_empty() && !volume.reader_revoked;
-        let previous_clean = is_read || (volume.clean && all_left);
-        let mut cancelled = self.cancellation_by_open(volume);
-        let settled = cancelled.volumes.remove(&volume.id);
-        let mut next = settled.unwrap_or_else(|| Volume::clone(volume));
-        for replica in next.groups.iter_mut().flatten() {
-            let keeps = planted(PlantedBug::OpenKeepsRebuilds);
-            if replica.state == ReplicaState::Rebuilding && !keeps {
-                replica.state = ReplicaState::Stale;
-                replica.rebuild_epoch = Epoch(0);
-            }
-        }
-        next.bump_epoch();
-        next.holder = Some(Attachment {
-            client: open.client,
-            node: open.node,
-            client_name: open.client_name.clone(),
-            mode: match purpose {
-                Purpose::Use | Purpose::Revert | Purpose::Share => AttachMode::Exclusive,
-                Purpose::Last => AttachMode::Lasting,
-                Purpose::Care => AttachMode::Care,
-            },
-            epoch: next.epoch,
-        });
-        next.clean = volume.clean && planted(PlantedBug::GrantKeepsCleanness);
-        if !is_read || planted(PlantedBug::CareEndsReaders) {
-            next.readers.clear();
-            next.reader_revoked = false;
-        }
-        let id = next.id;
-        let mut nexts: Vec<_> = cancelled.volumes.into_values().collect();
-        nexts.push(next);
-        let installed = self.install_all(nexts)?;
-        if !shares && !fences {
-            self.put_sharing(id, Sharing::default());
-        }
-        if purpose != Purpose::Care {
-            self.put_absent(id, None);
-        }
-        for snapshot in cancelled.snapshots {
-            self.snapshots.remove(snapshot);
-        }
-        let volume = installed.into_iter().find(|v| v.id == id);
-        Ok(Answer::Opened {
-            volume: volume.ok_or_else(|| Refusal::internal("the opened volume is missing"))?,
-            previous_clean,
-        })
-    }
-
-    pub(in crate::model) fn close_volume(
+    pub(in crate::model) fn set_volume_format(
         &mut self,
         id: VolumeId,
-        client: ClientId,
-        epoch: Epoch,
-        clean: bool,
+        format: &Format,
     ) -> Response {
-        let volume = self.require_replicas(id)?;
-        if volume.readers.iter().any(|r| r.client == client) {
-            return self.leave_volume(id, client);
+        validate::name("format.fs_type", &format.fs_type)?;
+        let volume = self.require_volume(id)?.clone();
+        match &volume.format {
+            Some(known) if known == format => return Ok(Answer::Volume(volume)),
+            Some(known) if known.state == FormatState::Formatted => {
+                return Err(Refusal::precondition(format!(
+                    "volume {} is already formatted with {} and cannot be reformatted; delete it \
+                     and create a new volume",
+                    volume.name, known.fs_type
+                )));
+            }
+            _ => {}
         }
-        let goes = |a: &Attachment| a.client == client && a.epoch <= epoch;
-        if self.absent(id).is_some_and(goes) {
-            return self.close_absent(id);
-        }
-        if !volume.is_current(client, epoch) {
-            return Err(not_current(volume, client, epoch));
-        }
-        let mut next = Volume::clone(volume);
-        next.holder = None;
-        // However a daemon leaves that cared for the volume beside its readers: they see nothing that it did (R10).
-        next.clean = clean || volume.is_read_in_care();
+        let mut next = Volume::clone(&volume);
+        next.format = Some(format.clone());
         Ok(Answer::Volume(self.install(next)?))
     }
-}
-
-/// What to do about a client that is in the way, for people.
-pub(in crate::model) fn detach_text(volume: &Volume) -> String {
-    format!(
-        "detach it there or, if that client is gone, with `ashlar volume detach {}`",
-        volume.name
-    )
-}
-
-/// The refusal of R0: names what is current.
-pub(in crate::model) fn not_current(volume: &Volume, client: ClientId, epoch: Epoch) -> Refusal {
-    let holder = volume.holder.as_ref();
-    let reason = match holder {
-        Some(h) if h.client == client => {
-            format!(
-                "epoch {} is not current (the volume is at {}); get the volume and retry",
-                epoch.0, volume.epoch.0
-            )
-        }
-        Some(h) => format!("its primary is now {} ({})", h.client_name, h.client),
-        None => "it has no primary".to_owned(),
-    };
-    Refusal::precondition(format!("volume {}: {reason}", volume.name))
 }

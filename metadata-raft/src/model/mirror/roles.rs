@@ -6,7 +6,7 @@ use ashlar_proto::ids::MirrorId;
 use ashlar_proto::limits::Limits;
 
 use super::{MIRRORS_MAX, Mirror, MirrorRole, MirrorSettings, NewMirror, PointKind, VOLUMES_MAX};
-use crate::model::apply::volume::detach_text;
+use crate::model::attachment::detach_text;
 use crate::model::command::CreateVolume;
 use crate::model::refusal::Refusal;
 use crate::model::{State, Volume, validate};

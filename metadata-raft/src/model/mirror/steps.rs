@@ -151,9 +151,8 @@ impl State {
         };
         let volumes = mirror.volumes.iter().filter_map(|id| self.volumes.get(id));
         let held = volumes.filter(|v| v.holder.as_ref().is_some_and(|h| h.client == owner));
-        let mut held: Vec<Volume> = held.map(|v| Volume::clone(v)).collect();
-        held.iter_mut().for_each(Volume::end_hold);
-        self.install_all(held).map(drop)
+        let revoked = held.map(|v| self.revoke_primary(Volume::clone(v)));
+        self.commit_all(revoked.collect()).map(drop)
     }
 
     /// A point must be committed in the role in which it was reserved.
@@ -290,11 +289,11 @@ impl State {
         };
         if let Some(volume) = self.volumes.get(&snapshot.volume) {
             // Not `install`, which lets only a local revert undo a format.
-            self.put(Volume {
+            self.put(self.update(Volume {
                 format: snapshot.format.clone(),
                 revision: volume.revision + 1,
                 ..Volume::clone(volume)
-            });
+            }));
         }
         self.snapshots.insert(snapshot);
     }

@@ -439,7 +439,7 @@ impl<'a> Planner<'a> {
             });
         }
         if !all.is_empty() {
-            state.promotions.insert(volume.id, all);
+            state.records.update(volume.id, |r| r.promotions = all);
         }
     }
 

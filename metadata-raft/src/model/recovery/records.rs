@@ -15,7 +15,7 @@ use crate::model::command::{Answer, Response};
 use crate::model::image::{IMAGE_VERSION, ImageError, Record, decode};
 use crate::model::refusal::Refusal;
 pub use crate::model::stored::record::{Opening, RestoreStep};
-use crate::model::{Feature, State, check_state};
+use crate::model::{Feature, State, VolumeRecord, check_state};
 
 /// Bytes of records from which on a new step is begun.
 const STEP_BYTES: usize = 1024 * 1024;
@@ -27,20 +27,23 @@ pub const STEP_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// new they are.
 pub(super) fn checked(mut state: State) -> Result<State, ImageError> {
     let volumes = &state.volumes;
-    state.limits.retain(|id, _| volumes.contains_key(id));
-    state.migrations.clear();
-    state.idle.clear();
-    state.sharing.clear();
-    state.absent.clear();
-    state.returning.clear();
+    state
+        .records
+        .reduce(|id, record| match volumes.contains_key(&id) {
+            true => VolumeRecord {
+                settings: record.settings,
+                promotions: record.promotions,
+                scrub: record.scrub,
+                trash: record.trash,
+                ..VolumeRecord::default()
+            },
+            false => VolumeRecord::default(),
+        });
     state.verifications.clear();
     state.departures = Default::default();
     state.topology.forget_generations();
     // Replicas may have been dropped and created again since the backup.
     state.floors = Default::default();
-    state.rebuilt = Default::default();
-    state.scrubs.restart_all();
-    state.splits.clear();
     let mut image = Vec::new();
     state.write_image(&mut image)?;
     State::read_image(&mut image.as_slice())
@@ -57,9 +60,10 @@ pub(super) fn merged(registered: &State, backup: &State, looked: &Looked) -> Sta
     let remains = &mut state.garbage;
     remains.retain(|(disk, volume), _| !looked.contains_key(disk) && is_deleted(*volume));
     state.answers = Default::default();
-    state.promotions.clear();
-    state.scrubs = Default::default();
-    state.trash.entries.clear();
+    state.records.reduce(|_, record| VolumeRecord {
+        settings: record.settings,
+        ..VolumeRecord::default()
+    });
     // M12.
     state.mirrors = Default::default();
     state.level.clone_from(&registered.level);
@@ -312,11 +316,8 @@ impl State {
                     volume.name
                 )));
             }
-            Record::Promotion(volume, promotion) => {
-                let known = self.promotions.get(volume);
-                if known.is_some_and(|all| all.contains(promotion)) {
-                    return Ok(());
-                }
+            Record::Promotion(volume, one) if self.promotions(*volume).contains(one) => {
+                return Ok(());
             }
             Record::Cluster(_)
             | Record::Answer(_)

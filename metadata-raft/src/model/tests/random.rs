@@ -541,11 +541,7 @@ proptest! {
         prop_assert_eq!(&restored.indexes, &m.state.indexes);
         prop_assert_eq!(restored.snapshots, m.state.snapshots);
         prop_assert_eq!(restored.topology.services(), m.state.topology.services());
-        prop_assert_eq!(restored.promotions, m.state.promotions);
-        prop_assert_eq!(restored.limits, m.state.limits);
-        prop_assert_eq!(restored.migrations, m.state.migrations);
-        prop_assert_eq!(restored.idle, m.state.idle);
-        prop_assert_eq!(restored.trash, m.state.trash);
-        prop_assert_eq!(restored.absent, m.state.absent);
+        prop_assert_eq!(restored.records, m.state.records);
+        prop_assert_eq!(restored.trash_retentions, m.state.trash_retentions);
     }
 }

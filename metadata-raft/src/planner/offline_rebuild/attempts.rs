@@ -128,7 +128,7 @@ impl Turns {
         }
         let is_left = |id: &VolumeId| {
             let volume = state.volume(*id);
-            volume.is_some_and(|v| v.is_in_care() || state.is_to_be_cared_for(v))
+            volume.is_some_and(|v| v.is_in_care() || state.maintenance(v).due().is_some())
         };
         self.in_vain.retain(|id, _| is_left(id));
         let in_vain = &self.in_vain;

@@ -6,7 +6,7 @@
 //! multi-attach ones (docs/internals/multi-attach.md, W12).
 //!
 //! Invariants:
-//! - A volume must need maintenance (`State::is_to_be_cared_for`) and have a live in-sync replica
+//! - A volume must need maintenance (`State::maintenance`) and have a live in-sync replica
 //!   in every group, so that the open completes.
 //! - A volume keeps its one daemon while that is live and makes progress (`attempts`). Daemons with
 //!   an in-sync replica are chosen, unless all of them have failed.
@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_proto::ids::{NodeId, ReplicaState, VolumeId};
 
 use super::{DiskView, rebuild};
-use crate::model::{Replica, State, Volume};
+use crate::model::{Job, Replica, State, Volume};
 
 pub use self::attempts::Turns;
 
@@ -68,21 +68,25 @@ pub fn plan(
     let mut candidates = BTreeSet::new();
     let wanted = |id: VolumeId| wanted(id) || turns.rests(id);
     let in_vain = |id: VolumeId| turns.in_vain(id).map(|(at, _)| at);
+    let due = |id, job| {
+        state
+            .volume(id)
+            .filter(|v| !wanted(id) && state.maintenance(v).is_due(job))
+    };
     for id in state.neglected().take(VOLUMES_MAX) {
-        let volume = state.volume(id).filter(|_| !wanted(id));
-        let volume = volume.filter(|v| state.is_to_be_held(v));
+        let volume = due(id, Job::Rebuild);
         if let Some(good) = volume.and_then(|v| rebuildable(state, v, view)) {
             candidates.insert((in_vain(id), good, id));
         }
     }
-    for id in state.unmade_clones().filter(|id| !wanted(*id)) {
-        let volume = state.volume(id).filter(|v| state.is_to_be_opened(v));
+    for id in state.unmade_clones() {
+        let volume = due(id, Job::Open);
         if volume.is_some_and(|v| can_only_be_held(state, v, view)) {
             candidates.insert((in_vain(id), ONLY_TO_OPEN, id));
         }
     }
-    for id in state.scrubbing().filter(|id| !wanted(*id)) {
-        let volume = state.volume(id).filter(|v| state.is_to_be_held(v));
+    for id in state.scrubbing() {
+        let volume = due(id, Job::Scrub);
         if volume.is_some_and(|v| can_only_be_held(state, v, view)) {
             candidates.insert((in_vain(id), ONLY_A_SCRUB, id));
         }
@@ -122,7 +126,8 @@ pub fn add(
         }
         let is_begun = volume.is_in_care() && node_of(before, volume.id).is_some();
         let is_ordered = node_of(orders, volume.id).is_some();
-        let is_needed = is_begun || state.is_to_be_opened(volume) || state.is_left_open(volume);
+        let maintenance = state.maintenance(volume);
+        let is_needed = is_begun || maintenance.is_due(Job::Open) || maintenance.is_due(Job::Fence);
         if is_needed && !is_ordered && good_copies(volume, view) > 0 {
             order(state, view, volume, caps.node, before, turns, orders);
         }

@@ -185,5 +185,5 @@ fn an_image_and_a_node_that_was_installed_anew_keep_who_is_away() {
     let mut image = Vec::new();
     m.state.write_image(&mut image).unwrap();
     let read = State::read_image(&mut image.as_slice()).unwrap();
-    assert_eq!(read.absent, m.state.absent);
+    assert_eq!(read.records, m.state.records);
 }

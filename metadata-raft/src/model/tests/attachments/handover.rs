@@ -50,7 +50,7 @@ fn a_slow_restart_finds_its_grant_after_maintenance_or_a_move() {
 fn a_prompt_restart_reopens_without_a_grant() {
     let mut m = closed(true);
     m.ok(last(1, 1, 0));
-    assert!(m.state.returning.is_empty() && m.state.absent(VOLUME).is_none());
+    assert_eq!(m.state.records.of(VOLUME).clients, Default::default());
 }
 
 #[test]

@@ -61,7 +61,7 @@ fn a_rebuilt_replica_has_no_floor_and_is_listed_until_a_complete_scrub() {
     let mut m = attached();
     let watermark = Version::new(m.volume().epoch.0, 5);
     m.ok(raise(1, m.volume().epoch.0, floor(watermark, &[1, 2, 3])));
-    let rebuilt = |state: &State| state.rebuilt.of(VOLUME).collect::<Vec<_>>();
+    let rebuilt = |state: &State| Vec::from_iter(state.records.of(VOLUME).rebuilt.clone());
     assert_eq!(rebuilt(&m.state), []);
     for state in [Stale, Rebuilding, InSync] {
         assert!(m.change(1, m.volume().epoch.0, 3, state));

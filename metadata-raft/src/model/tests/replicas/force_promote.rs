@@ -231,7 +231,7 @@ fn a_retry_gets_the_same_answer_and_an_image_keeps_it() {
     let mut image = Vec::new();
     m.state.write_image(&mut image).unwrap();
     let restored = State::read_image(&mut image.as_slice()).unwrap();
-    assert_eq!(restored.promotions, m.state.promotions);
+    assert_eq!(restored.records, m.state.records);
 }
 
 /// `behind` with a snapshot and a clone `c0` of it; with `copied`, made when all three were good.

@@ -201,7 +201,7 @@ fn a_checkpoint_ends_with_its_scrub_or_volume() {
     }
     m.ok(close(1, epoch, true));
     m.ok(Operation::DeleteVolume(VOLUME));
-    assert!(m.state.scrubs.checkpoints().is_empty());
+    assert!(m.state.records.of(VOLUME).scrub_checkpoint.is_none());
 }
 
 #[test]

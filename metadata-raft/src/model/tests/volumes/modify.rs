@@ -102,7 +102,7 @@ fn limits_change_one_by_one_and_leave_the_configuration_alone() {
         write_bytes_per_second: Some(0),
         ..LimitsChange::default()
     }));
-    assert!(m.state.limits(VOLUME).is_none() && m.state.limits.is_empty());
+    assert!(m.state.limits(VOLUME).is_none() && m.state.records.iter().count() == 0);
 }
 
 #[test]
@@ -307,9 +307,13 @@ fn a_volume_may_have_limits_from_the_start_and_its_clones_do_not_take_them_over(
     let mut image = Vec::new();
     m.state.write_image(&mut image).unwrap();
     let restored = State::read_image(&mut image.as_slice()).unwrap();
-    assert_eq!(restored.limits, m.state.limits);
+    assert_eq!(restored.records, m.state.records);
     m.ok(Operation::DeleteVolume(clone));
-    assert_eq!(m.state.limits.len(), 1, "limits go with their volume");
+    assert_eq!(
+        m.state.records.iter().count(),
+        1,
+        "limits go with their volume"
+    );
 }
 
 #[test]

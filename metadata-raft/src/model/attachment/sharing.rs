@@ -11,8 +11,9 @@
 use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{ClientId, Epoch, NodeId, VolumeId};
 
-use super::volume::{Purpose, detach_text, not_current};
-use crate::model::command::{Answer, LeaveSharing, OpenVolume, Response, ShareVolume};
+use super::table::Event;
+use super::{Job, not_current};
+use crate::model::command::{Answer, LeaveSharing, Response, ShareVolume};
 use crate::model::refusal::Refusal;
 pub use crate::model::stored::volume::{Sharer, Sharing};
 use crate::model::volume::{AttachMode, Volume};
@@ -39,6 +40,20 @@ impl Sharing {
         self.sharers.iter().position(|s| s.client == client)
     }
 
+    pub(super) fn lists(&self, client: ClientId) -> bool {
+        self.position(client).is_some()
+    }
+
+    /// W1.
+    pub(super) fn fits(&self, volume: &Volume) -> bool {
+        let primary = volume.holder.as_ref().filter(|_| !volume.is_in_care());
+        let mut listed = self.sharers.iter().enumerate();
+        (1..=validate::SHARERS_MAX).contains(&self.sharers.len())
+            && listed.all(|(at, sharer)| self.position(sharer.client) == Some(at))
+            && primary.is_none_or(|primary| self.lists(primary.client))
+            && self.next.is_none_or(|next| self.lists(next))
+    }
+
     /// Where they are.
     pub(in crate::model) fn nodes(&self) -> impl Iterator<Item = NodeId> {
         self.sharers.iter().map(|s| s.node)
@@ -48,15 +63,7 @@ impl Sharing {
 impl State {
     /// The clients that use a volume together, if any do.
     pub fn sharing(&self, volume: VolumeId) -> Option<&Sharing> {
-        self.sharing.get(&volume)
-    }
-
-    /// Whether clients share a volume that none of them has, and the last one to have it did not close it. A storage daemon that has it
-    /// meanwhile does not count.
-    pub fn is_left_open(&self, volume: &Volume) -> bool {
-        let holder = volume.holder.as_ref();
-        let is_held = holder.is_some_and(|h| h.mode != AttachMode::Care);
-        self.sharing(volume.id).is_some() && volume.has_content() && !is_held && !volume.clean
+        self.clients(volume).sharing.as_ref()
     }
 
     /// How far it is that nobody serves those any more who lost the right to a volume with this revision; `followed`: what a client said, as the
@@ -73,24 +80,12 @@ impl State {
             return Parting::Over;
         };
         match &volume.holder {
-            _ if self.is_left_open(volume) => Parting::Open,
+            _ if self.maintenance(volume).is_due(Job::Fence) => Parting::Open,
             Some(holder) if followed(holder.client) < revision => Parting::Holder {
                 client: holder.client,
                 epoch: volume.epoch,
             },
             _ => Parting::Over,
-        }
-    }
-
-    pub(in crate::model) fn put_sharing(&mut self, volume: VolumeId, sharing: Sharing) {
-        self.indexes.count_node_uses(sharing.nodes(), true);
-        let before = if sharing.sharers.is_empty() {
-            self.sharing.remove(&volume)
-        } else {
-            self.sharing.insert(volume, sharing)
-        };
-        if let Some(before) = before {
-            self.indexes.count_node_uses(before.nodes(), false);
         }
     }
 
@@ -142,27 +137,16 @@ impl State {
                 validate::SHARERS_MAX
             )));
         }
-        self.check_may_share(&volume, open, &sharing)?;
-        let holder = volume.holder.as_ref().map(|h| h.client);
-        let stays = |h: ClientId| {
-            sharing.position(h).is_some() && h != open.client && share.take_from != Some(h)
-        };
-        let (answer, volume) = match holder.filter(|h| stays(*h)) {
-            Some(_) if share.since != 0 => return Ok(Answer::Volume(volume)),
-            Some(_) => {
-                let volume = self.install(Volume::clone(&volume))?;
-                (Answer::Volume(volume.clone()), volume)
-            }
-            None => {
-                let answer = self.open_volume(open, Purpose::Share)?;
-                let Answer::Opened { volume, .. } = &answer else {
-                    return Err(Refusal::internal("the open returned no grant"));
-                };
-                sharing.next = None;
-                let volume = volume.clone();
-                (answer, volume)
-            }
-        };
+        self.check_published(&volume, open.node)?;
+        self.check_may_write(&volume, open.node)?;
+        self.check_not_standby(&volume)?;
+        self.check_reverting(&volume, false)?;
+        self.admit(&volume, Event::Share, open)?;
+        let stays = |h| sharing.lists(h) && h != open.client && share.take_from != Some(h);
+        let has_primary = volume.holder.as_ref().is_some_and(|h| stays(h.client));
+        if has_primary && share.since != 0 {
+            return Ok(Answer::Volume(volume));
+        }
         if share.since == 0 {
             sharing.sharers.retain(|s| s.client != open.client);
             sharing.sharers.push(Sharer {
@@ -171,44 +155,28 @@ impl State {
                 client_name: open.client_name.clone(),
                 key: share.key,
                 address: share.address.clone(),
-                since: volume.revision,
+                since: volume.revision + 1,
             });
         }
-        self.put_sharing(volume.id, sharing);
-        Ok(answer)
+        if has_primary {
+            return self.commit_sharing(Event::Share, &volume, sharing);
+        }
+        sharing.next = None;
+        self.grant(Event::Share, open, AttachMode::Exclusive, Some(sharing))
     }
 
-    /// Whether nobody has the volume who does not share it.
-    fn check_may_share(
-        &self,
-        volume: &Volume,
-        open: &OpenVolume,
-        sharing: &Sharing,
-    ) -> Result<(), Refusal> {
-        self.check_published(volume, open.node)?;
-        self.check_may_write(volume, open.node)?;
-        self.check_not_standby(volume)?;
-        self.check_reverting(volume, false)?;
-        let mut others = self.users(volume);
-        let other =
-            others.find(|a| a.client != open.client && sharing.position(a.client).is_none());
-        match other {
-            Some(other) if !open.force => Err(Refusal::precondition(format!(
-                "volume {} is attached by {} ({}) without multi-attach; {}, or take it over by \
-                 force",
-                volume.name,
-                other.client_name,
-                other.client,
-                detach_text(volume)
-            ))),
-            _ => Ok(()),
-        }
+    fn commit_sharing(&mut self, event: Event, volume: &Volume, sharing: Sharing) -> Response {
+        let mut next = self.begin(event, volume.clone());
+        next.clients.sharing = Some(sharing);
+        Ok(Answer::Volume(self.commit(next)?))
     }
 
     pub(in crate::model) fn leave_sharing(&mut self, leave: &LeaveSharing) -> Response {
         let volume = self.require_volume(leave.volume)?.clone();
-        let mut sharing = self.sharing(volume.id).cloned().unwrap_or_default();
-        if sharing.position(leave.sharer).is_none() {
+        if !self
+            .sharing(volume.id)
+            .is_some_and(|s| s.lists(leave.sharer))
+        {
             return Ok(Answer::Volume(volume));
         }
         let itself = leave.client == leave.sharer;
@@ -222,12 +190,10 @@ impl State {
                 volume.name
             )));
         }
-        sharing.sharers.retain(|s| s.client != leave.sharer);
-        sharing.next = sharing.next.filter(|next| *next != leave.sharer);
-        // Who watches the volume hears of it by its revision.
-        let volume = self.install(Volume::clone(&volume))?;
-        self.put_sharing(volume.id, sharing);
-        Ok(Answer::Volume(volume))
+        let event = if itself { Event::Close } else { Event::Revoke };
+        let mut next = self.begin(event, Volume::clone(&volume));
+        next.remove_sharers(|sharer| sharer.client == leave.sharer);
+        Ok(Answer::Volume(self.commit(next)?))
     }
 
     pub(in crate::model) fn hand_over(&mut self, id: VolumeId, to: ClientId) -> Response {
@@ -245,70 +211,6 @@ impl State {
             return Ok(Answer::Volume(volume));
         }
         sharing.next = next;
-        let volume = self.install(Volume::clone(&volume))?;
-        self.put_sharing(id, sharing);
-        Ok(Answer::Volume(volume))
+        self.commit_sharing(Event::Update, &volume, sharing)
     }
-
-    /// See [`Self::move_users`].
-    pub(in crate::model) fn move_sharers(&mut self, from: NodeId, to: NodeId) {
-        let is_there = |sharing: &&Sharing| sharing.nodes().any(|node| node == from);
-        let all = self.sharing.iter();
-        let found = all.filter(|(_, sharing)| is_there(sharing));
-        let found: Vec<_> = found.map(|(id, s)| (*id, s.clone())).collect();
-        for (id, mut sharing) in found {
-            let moved = sharing.sharers.iter_mut().filter(|s| s.node == from);
-            moved.for_each(|sharer| sharer.node = to);
-            self.put_sharing(id, sharing);
-        }
-    }
-
-    /// Nodes may have lost the right to the volume: their clients do not share it any more.
-    pub(in crate::model) fn unshare_unpublished(&mut self, id: VolumeId, before: &Volume) {
-        let (Some(mut sharing), Some(volume)) =
-            (self.sharing(id).cloned(), self.volume(id).cloned())
-        else {
-            return;
-        };
-        let lost = |s: &Sharer| {
-            let on = |names: &Volume| names.publications.keys().any(|n| self.is_on(s.node, n));
-            on(before) && !on(&volume)
-        };
-        let stay: Vec<Sharer> = sharing
-            .sharers
-            .iter()
-            .filter(|s| !lost(s))
-            .cloned()
-            .collect();
-        sharing.sharers = stay;
-        sharing.next = sharing.next.filter(|n| sharing.position(*n).is_some());
-        self.put_sharing(id, sharing);
-    }
-}
-
-/// W1.
-pub(in crate::model) fn check_sharing(state: &State) -> Result<(), String> {
-    for (id, sharing) in &state.sharing {
-        let Some(volume) = state.volume(*id).filter(|v| !v.hidden) else {
-            return Err("multi-attach clients refer to a missing volume".to_owned());
-        };
-        let known = |client| sharing.position(client).is_some();
-        let listed = sharing.sharers.iter().enumerate();
-        let twice = listed.filter(|(at, s)| sharing.position(s.client) != Some(*at));
-        let holder = volume.holder.as_ref();
-        let foreign = holder.is_some_and(|h| !known(h.client) && h.mode != AttachMode::Care);
-        let bounded = (1..=validate::SHARERS_MAX).contains(&sharing.sharers.len());
-        let fits = volume.readers.is_empty()
-            && !foreign
-            && bounded
-            && twice.count() == 0
-            && sharing.next.is_none_or(known);
-        if !fits {
-            return Err(format!(
-                "volume {}: invalid multi-attach clients {sharing:?}",
-                volume.name
-            ));
-        }
-    }
-    Ok(())
 }

@@ -9,9 +9,10 @@
 //!   `reader_revoked` makes the next open wait.
 //! - A node with a read-only publication opens the volume exclusively only to make it readable.
 
-use ashlar_proto::ids::{ClientId, NodeId, VolumeId};
+use ashlar_proto::ids::NodeId;
 
-use super::volume::detach_text;
+use super::primary::check_client;
+use super::table::Event;
 use crate::model::command::{Answer, OpenVolume, Response};
 use crate::model::refusal::Refusal;
 use crate::model::volume::{AttachMode, Attachment, Volume};
@@ -40,23 +41,16 @@ impl State {
     }
 
     pub(in crate::model) fn join_volume(&mut self, open: &OpenVolume) -> Response {
-        validate::text("client_name", &open.client_name)?;
-        if open.client.is_nil() {
-            return Err(Refusal::invalid("client_id: must not be zero"));
-        }
+        check_client(open)?;
         let volume = self.require_volume(open.volume)?;
         self.check_published(volume, open.node)?;
         self.check_not_standby(volume)?;
         self.check_reverting(volume, false)?;
-        self.check_not_shared(volume, "attach it read-only")?;
-        let holder = volume.holder.as_ref().filter(|_| !volume.is_readable());
-        if let Some(holder) = self.absent(volume.id).or(holder) {
+        self.admit(volume, Event::Join, open)?;
+        if let Some(daemon) = volume.holder.as_ref().filter(|_| !volume.is_readable()) {
             return Err(Refusal::precondition(format!(
-                "volume {} is attached by {} ({}) for writing; {}",
-                volume.name,
-                holder.client_name,
-                holder.client,
-                detach_text(volume)
+                "volume {} is attached by {} ({}) for writing, during maintenance; try again",
+                volume.name, daemon.client_name, daemon.client
             )));
         }
         if !volume.is_readable() {
@@ -66,34 +60,29 @@ impl State {
                 volume.name
             )));
         }
-        let mut next = Volume::clone(volume);
-        let listed = next.readers.iter().position(|r| r.client == open.client);
-        let since = listed.map(|at| next.readers.remove(at).epoch);
-        if next.readers.len() >= validate::READERS_MAX {
+        let mut next = self.begin(Event::Join, Volume::clone(volume));
+        let readers = &mut next.volume.readers;
+        let listed = readers.iter().position(|r| r.client == open.client);
+        let since = listed.map(|at| readers.remove(at).epoch);
+        if readers.len() >= validate::READERS_MAX {
             return Err(Refusal::exhausted(format!(
                 "volume {} has {} read-only attachments, the maximum; detach one first",
                 volume.name,
                 validate::READERS_MAX
             )));
         }
-        next.readers.push(Attachment {
+        readers.push(Attachment {
             client: open.client,
             node: open.node,
             client_name: open.client_name.clone(),
             mode: AttachMode::ReadOnly,
             epoch: since
                 .filter(|_| self.supports(Feature::MaintenanceBesideReaders))
-                .unwrap_or(next.epoch),
+                .unwrap_or(volume.epoch),
         });
         Ok(Answer::Opened {
-            volume: self.install(next)?,
+            volume: self.commit(next)?,
             previous_clean: true,
         })
-    }
-
-    pub(in crate::model) fn leave_volume(&mut self, id: VolumeId, client: ClientId) -> Response {
-        let mut next = Volume::clone(self.require_volume(id)?);
-        next.readers.retain(|r| r.client != client);
-        Ok(Answer::Volume(self.install(next)?))
     }
 }
