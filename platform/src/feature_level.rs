@@ -11,13 +11,7 @@
 //!   that was unreachable while the level rose keeps its open volumes: replicas must serve it as
 //!   before, whatever a level changes.
 //!
-//! | Level | Adds |
-//! |---|---|
-//! | 1 | The baseline |
-//! | 2 | The level in the Raft log; QoS limits; changes of a volume's replica count, placement, pool and labels; multi-attach; backup restores; node removal; rebuilds and scrubs of volumes attached read-only; client eviction and reattachment; forced detach from lost clients; cordoning of removed disks that return; rejection of outdated disk images |
-//! | 3 | Volume floors, which expose rolled-back replicas; forced promotion of such a replica |
-//! | 4 | Disk format 2; group splits; scrub checkpoints; time zones and `0/6` steps in schedules |
-//! | 5 | Disk format 3; maintenance of every volume without a writer; eviction of any client; reinstalled nodes; rebuilds that outlive an epoch |
+//! docs/internals/metadata.md lists what each level adds.
 
 use std::fs;
 use std::io;
@@ -25,7 +19,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 /// What this release speaks.
-pub const LEVEL: u32 = 5;
+pub const LEVEL: u32 = 6;
 /// Of clusters and programs that say none.
 pub const FIRST: u32 = 1;
 /// This release, for people.

@@ -358,11 +358,11 @@ impl Consensus {
                 | Operation::RegisterDisk(_)
                 | Operation::AdmitDisk { .. }
                 | Operation::RegisterAttacher(_)
-                | Operation::Restore(_)
                 | Operation::InitializeTickets { .. }
                 | Operation::RaiseLevel { .. }
         );
-        if !registers && self.awaits_recovery() {
+        let restores = matches!(operation, Operation::Restore(step) if !step.is_envelope());
+        if !registers && !restores && self.awaits_recovery() {
             return Err(not_recovered().into());
         }
         let (reached, needed) = (self.shared.state().level().0, operation.level());
@@ -394,7 +394,7 @@ fn check_length(command: &Command) -> Result<(), Status> {
 
 fn command_bytes_max(operation: &Operation) -> usize {
     match operation {
-        Operation::Restore(_) => STEP_BYTES_MAX + COMMAND_BYTES_MAX,
+        Operation::Restore(step) if !step.is_envelope() => STEP_BYTES_MAX + COMMAND_BYTES_MAX,
         // Each snapshot has labels of its own.
         Operation::ReserveSnapshots(_) => validate::SNAPSHOT_VOLUMES_MAX * COMMAND_BYTES_MAX / 2,
         _ => COMMAND_BYTES_MAX,

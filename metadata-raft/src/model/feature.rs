@@ -45,6 +45,8 @@ pub(crate) enum Feature {
     /// Maintenance of every volume without a writer, and eviction of any primary.
     UnrestrictedMaintenance,
     Weights,
+    /// Actions in an envelope, and whole volume records.
+    Extensions,
 }
 
 impl Feature {
@@ -68,6 +70,7 @@ impl Feature {
             | Self::RestoreInPlace
             | Self::UnrestrictedMaintenance
             | Self::Weights => 5,
+            Self::Extensions => 6,
             // The protocol crate publishes these.
             Self::Floors => floor::LEVEL,
             Self::BackupRequests => backup_request::LEVEL,

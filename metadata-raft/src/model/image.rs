@@ -15,7 +15,7 @@ use ashlar_proto::ids::{Epoch, VolumeId};
 use super::invariants::check_volume;
 pub(super) use super::stored::record::Record;
 use super::tickets::Tickets;
-use super::{State, VolumeRecord, check_state};
+use super::{Feature, State, VolumeRecord, check_state};
 
 /// Version of the form. Every release has written this one.
 pub const IMAGE_VERSION: u32 = 3;
@@ -60,6 +60,17 @@ pub(super) fn decode(version: u32, bytes: &[u8]) -> Result<(Record, usize), Imag
         return Err(ImageError::Version(version));
     }
     Ok(bincode::serde::decode_from_slice(bytes, config())?)
+}
+
+impl Record {
+    pub(super) fn whole(volume: VolumeId, record: &VolumeRecord) -> Result<Self, ImageError> {
+        let json = serde_json::to_string(record).map_err(io::Error::from)?;
+        Ok(Self::Whole(volume, json))
+    }
+}
+
+pub(super) fn decode_whole(json: &str) -> Result<VolumeRecord, ImageError> {
+    Ok(serde_json::from_str(json).map_err(io::Error::from)?)
 }
 
 impl State {
@@ -197,6 +208,11 @@ impl State {
         for (schedule, found) in &self.verifications {
             put(Record::Verification(*schedule, found.clone()))?;
         }
+        for (volume, record) in self.records.iter() {
+            if record.level() >= Feature::Extensions.level() {
+                put(Record::whole(volume, record)?)?;
+            }
+        }
         let bytes = bincode::serde::encode_to_vec(Record::End(count), config())?;
         out.write_all(&(bytes.len() as u32).to_le_bytes())?;
         out.write_all(&bytes)?;
@@ -322,6 +338,7 @@ impl State {
             Record::Followed(volume, peer) => drop(self.mirrors.followed.insert(volume, peer)),
             Record::Verification(id, found) => drop(self.verifications.insert(id, found)),
             Record::Orphaned(disk) => drop(self.departures.orphaned.insert(disk)),
+            Record::Whole(volume, json) => self.put_record(volume, decode_whole(&json)?),
             Record::End(_) => {}
         }
         Ok(())

@@ -8,6 +8,7 @@
 //! - Apply costs O(size of the volume or thing that changes), never O(number of volumes).
 //! - Derived indexes are not part of a snapshot; they are rebuilt from it.
 
+mod action;
 mod apply;
 mod attachment;
 mod cluster;
@@ -44,6 +45,7 @@ use std::sync::Arc;
 use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{ClusterId, DiskId, Epoch, NodeId, PoolId, VolumeId};
 
+pub(crate) use self::action::{Action, Changes, Content};
 pub use self::apply::apply;
 pub use self::apply::attachers::attacher_id;
 pub use self::apply::force_promote::Promotion;
@@ -90,6 +92,7 @@ pub use self::volume::{
     AttachMode, Attachment, Format, FormatState, Group, Parent, Replica, Source, Volume,
     share_bytes,
 };
+pub(crate) use self::volume_record::Settings;
 use self::volume_record::{VolumeRecord, VolumeRecords};
 
 /// What a command changed, for watchers.

@@ -3,25 +3,49 @@
 //! Invariants:
 //! - A record exists only for an existing volume, and only while it differs from the default.
 //! - Only [`VolumeRecords::update`] changes one, so the indexes follow.
+//! - A new field needs a feature level, and is omitted from JSON while it has its default
+//!   (docs/internals/metadata.md, "Extensions").
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::{Arc, LazyLock};
 
+use ashlar_platform::level;
 use ashlar_proto::ids::{DiskId, VolumeId};
 use ashlar_proto::limits::Limits;
 use ashlar_proto::scrub::ScrubCheckpoint;
+use serde::{Deserialize, Serialize};
 
 use super::attachment::Clients;
-use super::{FirstSplit, Migration, Promotion, Scrub, State, TrashEntry};
+use super::{FirstSplit, Migration, Promotion, Refusal, Scrub, State, TrashEntry, validate};
 
 /// What a user chooses for a volume. A metadata restore keeps it.
-#[derive(Clone, Default, PartialEq, Eq, Debug)]
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub(crate) struct Settings {
     pub limits: Limits,
 }
 
-#[derive(Clone, Default, PartialEq, Eq, Debug)]
+impl From<Limits> for Settings {
+    fn from(limits: Limits) -> Self {
+        Self { limits }
+    }
+}
+
+impl Settings {
+    pub(super) fn check(&self) -> Result<(), Refusal> {
+        validate::limits(&self.limits)
+    }
+
+    /// As [`VolumeRecord::level`].
+    pub(super) fn level(&self) -> u32 {
+        let Self { limits: _ } = self;
+        level::FIRST
+    }
+}
+
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub(super) struct VolumeRecord {
     pub settings: Settings,
     pub clients: Clients,
@@ -41,6 +65,24 @@ pub(super) struct VolumeRecord {
 static EMPTY: LazyLock<VolumeRecord> = LazyLock::new(VolumeRecord::default);
 
 impl VolumeRecord {
+    /// The highest feature level among the fields that are set and have no `Record` of their own.
+    /// The pattern names every field, so that a new one gets its level here.
+    pub fn level(&self) -> u32 {
+        let Self {
+            settings,
+            clients: _,
+            migration: _,
+            idle_since: _,
+            promotions: _,
+            scrub: _,
+            scrub_checkpoint: _,
+            rebuilt: _,
+            first_split: _,
+            trash: _,
+        } = self;
+        settings.level()
+    }
+
     pub fn is_scrubbing(&self) -> bool {
         self.scrub.is_some_and(|scrub| scrub.running.is_some())
     }
@@ -103,6 +145,19 @@ impl VolumeRecords {
         if *record != *EMPTY {
             self.by_volume.insert(id, record);
         }
+    }
+}
+
+impl State {
+    pub(crate) fn settings(&self, volume: VolumeId) -> &Settings {
+        &self.records.of(volume).settings
+    }
+
+    pub(super) fn put_settings(&mut self, volume: VolumeId, mut settings: Settings) {
+        if settings.limits.is_none() {
+            settings.limits = Limits::default();
+        }
+        self.records.update(volume, |r| r.settings = settings);
     }
 }
 

@@ -9,7 +9,9 @@ use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::ticket::PublicKey;
 use tonic::Status;
 
-use crate::model::{Attacher, FailureDomain, FlattenPolicy, Labels, PoolSpec, RequestKey};
+use crate::model::{
+    Attacher, FailureDomain, FlattenPolicy, Labels, PoolSpec, RequestKey, Settings,
+};
 
 /// An identity of 16 bytes.
 pub fn id<T>(field: &str, bytes: &[u8], make: impl Fn(&[u8]) -> Option<T>) -> Result<T, Status> {
@@ -40,6 +42,13 @@ pub fn count(field: &str, value: u32) -> Result<u8, Status> {
 /// QoS limits of a new volume.
 pub fn limits(limits: Option<&pb::Limits>) -> Limits {
     limits.map(Limits::from).unwrap_or_default()
+}
+
+/// The settings of a new volume.
+pub(crate) fn settings(request: &pb::CreateVolumeRequest) -> Settings {
+    Settings {
+        limits: limits(request.limits.as_ref()),
+    }
 }
 
 /// The requested placement, if any.

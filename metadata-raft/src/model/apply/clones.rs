@@ -24,7 +24,7 @@ use crate::model::command::{Answer, CloneVolume, Response};
 use crate::model::refusal::Refusal;
 use crate::model::snapshot::{Snapshot, SnapshotState};
 use crate::model::volume::{Group, Parent, Replica, Volume, share_bytes};
-use crate::model::{State, validate};
+use crate::model::{Settings, State, validate};
 
 /// Clones named in a message.
 const NAMED_MAX: usize = 5;
@@ -90,12 +90,17 @@ impl State {
 
     /// The volume that a retried creation of a clone would get, or the refusal because the name is taken.
     pub fn existing_clone(&self, clone: &CloneVolume, limits: Limits) -> Option<Response> {
+        self.equal_clone(clone, &limits.into())
+    }
+
+    /// The same, comparing all settings.
+    pub(crate) fn equal_clone(&self, clone: &CloneVolume, settings: &Settings) -> Option<Response> {
         let existing = self.volume_by_name(&clone.name)?;
         let same = existing.size_bytes == clone.size_bytes
             && existing.min_replicas == clone.min_replicas
             && existing.labels == clone.labels
             && existing.source == Some(clone.source)
-            && self.limits(existing.id) == limits;
+            && self.settings(existing.id) == settings;
         Some(if same {
             Ok(Answer::Volume(existing.clone()))
         } else {
@@ -140,21 +145,16 @@ impl State {
         Ok(inherited)
     }
 
-    pub(in crate::model) fn clone_new(&mut self, clone: &CloneVolume, limits: Limits) -> Response {
-        self.check_name_is_free(&clone.name)?;
-        self.clone_volume(clone, limits)
-    }
-
     pub(in crate::model) fn clone_volume(
         &mut self,
         clone: &CloneVolume,
-        limits: Limits,
+        settings: &Settings,
     ) -> Response {
         validate::name("name", &clone.name)?;
         validate::size("size_bytes", clone.size_bytes)?;
         validate::labels("labels", &clone.labels)?;
-        validate::limits(&limits)?;
-        if let Some(response) = self.existing_clone(clone, limits) {
+        settings.check()?;
+        if let Some(response) = self.equal_clone(clone, settings) {
             return response;
         }
         let snapshot = self.source_of(clone)?.clone();
@@ -218,7 +218,7 @@ impl State {
             reverting: None,
             source: Some(clone.source),
         })?;
-        self.put_limits(made.id, limits);
+        self.put_settings(made.id, settings.clone());
         if snapshot.for_clone {
             self.delete_snapshots(&[snapshot.id])?;
         }

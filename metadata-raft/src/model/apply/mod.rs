@@ -14,8 +14,7 @@ pub(super) mod snapshots;
 pub(super) mod volume;
 
 use ashlar_platform::planted::{PlantedBug, planted};
-use ashlar_proto::ids::{ClusterId, DiskId, NodeId, SnapshotId, VolumeId};
-use ashlar_proto::limits::Limits;
+use ashlar_proto::ids::{ClusterId, DiskId, NodeId, VolumeId};
 
 use super::attachment::Purpose;
 use super::cluster::{Disk, Node, Pool, PoolSpec};
@@ -24,7 +23,7 @@ use super::dedup::Remembered;
 use super::drain::no_such_node;
 use super::mirror::MirrorChange;
 use super::refusal::Refusal;
-use super::{Change, Feature, State, validate};
+use super::{Action, Change, Feature, State, validate};
 
 /// Volumes up to which debug builds check the whole state after each apply.
 #[cfg(debug_assertions)]
@@ -118,6 +117,7 @@ impl Operation {
             Self::AddTicketKey { .. } => 45,
             Self::UseTicketKey { .. } => 46,
             Self::SetTicketPolicy(_) => 47,
+            Self::Restore(step) if step.is_envelope() => Action::of(self).map_or(48, |a| a.kind()),
             Self::Restore(_) => 48,
             Self::RaiseLevel { .. } => 49,
             Self::ModifyVolume(_) => 50,
@@ -158,6 +158,9 @@ impl Operation {
 
     /// Whether answers are kept: not for what is idempotent by itself.
     fn is_remembered(&self) -> bool {
+        if let Self::Restore(step) = self {
+            return step.is_envelope();
+        }
         !matches!(
             self,
             Self::InitializeCluster(_)
@@ -187,7 +190,6 @@ impl Operation {
                 | Self::AddTicketKey { .. }
                 | Self::UseTicketKey { .. }
                 | Self::SetTicketPolicy(_)
-                | Self::Restore(_)
                 | Self::RaiseLevel { .. }
                 | Self::EndMigration { .. }
                 | Self::NoteIdle { .. }
@@ -219,11 +221,6 @@ fn execute(state: &mut State, operation: &Operation) -> Response {
         Operation::CreatePool(pool) => state.create_pool(pool),
         Operation::UpdatePool { name, spec } => state.update_pool(name, spec),
         Operation::DeletePool(name) => state.delete_pool(name),
-        Operation::CreateVolume(create) => state.create_volume(create, Limits::default(), None),
-        Operation::CreateLimited(create, limits) => state.create_volume(create, *limits, None),
-        Operation::CreateToRestore(create, limits) => {
-            state.create_volume(create, *limits, Some(SnapshotId::NIL))
-        }
         Operation::ResizeVolume { volume, size_bytes } => state.resize_volume(*volume, *size_bytes),
         Operation::DeleteVolume(volume) => state.delete_volume(*volume),
         Operation::OpenVolume(open) => state.open_volume(open, Purpose::Use),
@@ -280,8 +277,6 @@ fn execute(state: &mut State, operation: &Operation) -> Response {
             client,
             epoch,
         } => state.end_revert(*volume, *snapshot, *client, *epoch),
-        Operation::CloneVolume(clone) => state.clone_volume(clone, Limits::default()),
-        Operation::CloneLimited(clone, limits) => state.clone_volume(clone, *limits),
         Operation::FlattenVolume(volume) => state.flatten_volume(*volume),
         Operation::CutParent { volume, parent } => state.cut_parent(*volume, *parent),
         Operation::SetFlattenPolicy { pool, policy } => state.set_flatten_policy(pool, *policy),
@@ -320,15 +315,20 @@ fn execute(state: &mut State, operation: &Operation) -> Response {
             accepted_until_unix_ms,
         } => Ok(state.use_ticket_key(*key, *now_unix_ms, *accepted_until_unix_ms)),
         Operation::SetTicketPolicy(policy) => state.set_ticket_policy(*policy),
-        Operation::Restore(step) => state.restore_step(step),
+        Operation::Restore(step) if !step.is_envelope() => state.restore_step(step),
+        Operation::Restore(..)
+        | Operation::CreateVolume(..)
+        | Operation::CreateLimited(..)
+        | Operation::CreateNew(..)
+        | Operation::CreateToRestore(..)
+        | Operation::CloneVolume(..)
+        | Operation::CloneLimited(..)
+        | Operation::CloneNew(..)
+        | Operation::ModifyVolume(..)
+        | Operation::ModifyPlaced(..)
+        | Operation::ModifyWeighted(..)
+        | Operation::DetachClient { .. } => Action::of(operation)?.apply(state),
         Operation::RaiseLevel { level, release } => Ok(state.raise_level(*level, release)),
-        Operation::ModifyVolume(modify) => state.modify_volume(modify, None, None),
-        Operation::ModifyPlaced(modify, placement) => {
-            state.modify_volume(modify, Some(*placement), None)
-        }
-        Operation::ModifyWeighted(modify, placement, weight) => {
-            state.modify_volume(modify, *placement, Some(*weight))
-        }
         Operation::LabelVolume(change) => state.label_volume(change),
         Operation::MigrateVolume {
             volume,
@@ -350,9 +350,6 @@ fn execute(state: &mut State, operation: &Operation) -> Response {
             client,
             epoch,
         } => state.set_aside(*volume, *client, *epoch),
-        Operation::CreateNew(create, limits) => state.create_new(create, *limits),
-        Operation::CloneNew(clone, limits) => state.clone_new(clone, *limits),
-        Operation::DetachClient { volume, client } => state.detach_client(*volume, *client),
         Operation::UpdateSchedule(update) => state.update_schedule(update),
         Operation::AdmitDisk {
             disk,

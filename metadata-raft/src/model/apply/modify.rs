@@ -15,39 +15,34 @@
 
 use ashlar_proto::ids::{ClientId, DiskId, Epoch, ReplicaState, VolumeId};
 use ashlar_proto::limits::Limits;
-use ashlar_proto::placement::Placement;
 use ashlar_proto::weight::Weight;
 
 use crate::model::command::{Answer, ModifyVolume, Response};
 use crate::model::refusal::Refusal;
 use crate::model::volume::{Group, Replica, Volume};
-use crate::model::{State, validate};
+use crate::model::{Changes, State, validate};
 
 impl State {
     /// A volume's limits.
     pub fn limits(&self, volume: VolumeId) -> Limits {
-        self.records.of(volume).settings.limits
+        self.settings(volume).limits
     }
 
     pub(in crate::model) fn put_limits(&mut self, volume: VolumeId, limits: Limits) {
-        let limits = if limits.is_none() {
-            Limits::default()
-        } else {
-            limits
-        };
-        self.records.update(volume, |r| r.settings.limits = limits);
+        let mut settings = self.settings(volume).clone();
+        settings.limits = limits;
+        self.put_settings(volume, settings);
     }
 
     pub(in crate::model) fn modify_volume(
         &mut self,
         modify: &ModifyVolume,
-        placement: Option<Placement>,
-        weight: Option<u32>,
+        Changes { placement, weight }: Changes,
     ) -> Response {
         let volume = self.require_volume(modify.volume)?.clone();
-        let known = self.limits(volume.id);
-        let limits = modify.limits.of(known);
-        validate::limits(&limits)?;
+        let mut settings = self.settings(volume.id).clone();
+        settings.limits = modify.limits.of(settings.limits);
+        settings.check()?;
         let mut next = Volume::clone(&volume);
         let mut left = Vec::new();
         if let Some(groups) = &modify.groups {
@@ -77,11 +72,11 @@ impl State {
             next.labels.extend([weight.label()]);
             validate::labels("weight", &next.labels)?;
         }
-        if next == *volume && limits == known {
+        if next == *volume && settings == *self.settings(volume.id) {
             return Ok(Answer::Volume(volume));
         }
         let volume = self.install_dropping(next, &left)?;
-        self.put_limits(volume.id, limits);
+        self.put_settings(volume.id, settings);
         Ok(Answer::Volume(volume))
     }
 

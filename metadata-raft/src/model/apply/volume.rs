@@ -13,7 +13,7 @@ use crate::model::cluster::{Disk, PoolSpec, Service};
 use crate::model::command::{Answer, CreateVolume, Response};
 use crate::model::refusal::Refusal;
 use crate::model::volume::{Format, FormatState, Replica, Volume, share_bytes};
-use crate::model::{Feature, State, validate};
+use crate::model::{Feature, Settings, State, validate};
 
 impl State {
     pub(crate) fn require_volume(&self, id: VolumeId) -> Result<&Arc<Volume>, Refusal> {
@@ -48,6 +48,15 @@ impl State {
 
     /// The volume that a retried creation would get, or the refusal because the name is taken.
     pub fn existing_volume(&self, create: &CreateVolume, limits: Limits) -> Option<Response> {
+        self.equal_volume(create, &limits.into())
+    }
+
+    /// The same, comparing all settings.
+    pub(crate) fn equal_volume(
+        &self,
+        create: &CreateVolume,
+        settings: &Settings,
+    ) -> Option<Response> {
         let existing = self.volume_by_name(&create.name)?;
         let same = existing.size_bytes == create.size_bytes
             && existing.pool == create.pool
@@ -55,7 +64,7 @@ impl State {
             && existing.min_replicas == create.min_replicas
             && existing.labels == create.labels
             && existing.source.is_none()
-            && self.limits(existing.id) == limits;
+            && self.settings(existing.id) == settings;
         Some(if same {
             Ok(Answer::Volume(existing.clone()))
         } else if existing.is_restoring() {
@@ -85,33 +94,24 @@ impl State {
         }
     }
 
-    pub(in crate::model) fn create_new(
-        &mut self,
-        create: &CreateVolume,
-        limits: Limits,
-    ) -> Response {
-        self.check_name_is_free(&create.name)?;
-        self.create_volume(create, limits, None)
-    }
-
     pub(in crate::model) fn create_volume(
         &mut self,
         create: &CreateVolume,
-        limits: Limits,
+        settings: &Settings,
         reverting: Option<SnapshotId>,
     ) -> Response {
         validate::name("name", &create.name)?;
         validate::size("size_bytes", create.size_bytes)?;
         validate::replica_counts(create.replicas, create.min_replicas)?;
         validate::labels("labels", &create.labels)?;
-        validate::limits(&limits)?;
+        settings.check()?;
         if create.groups.is_empty() || create.groups.len() > validate::GROUPS_MAX {
             return Err(Refusal::invalid(format!(
                 "groups: must be between 1 and {}",
                 validate::GROUPS_MAX
             )));
         }
-        if let Some(response) = self.existing_volume(create, limits) {
+        if let Some(response) = self.equal_volume(create, settings) {
             return response;
         }
         // The epochs of a reused identity would start again, below the fences of its former replicas.
@@ -158,7 +158,7 @@ impl State {
             reverting,
             source: None,
         })?;
-        self.put_limits(volume.id, limits);
+        self.put_settings(volume.id, settings.clone());
         Ok(Answer::Volume(volume))
     }
 

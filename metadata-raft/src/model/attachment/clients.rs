@@ -1,12 +1,14 @@
 //! The clients of a volume. `Volume` lists its primary and readers, and [`Clients`] the others.
 
 use ashlar_proto::ids::{NodeId, VolumeId};
+use serde::{Deserialize, Serialize};
 
 use crate::model::image::Record;
 use crate::model::{AttachMode, Attachment, Node, Refusal, Sharing, State, Volume, attacher_id};
 
 /// At most one field is set.
-#[derive(Clone, Default, PartialEq, Eq, Debug)]
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub(in crate::model) struct Clients {
     pub(super) sharing: Option<Sharing>,
     /// The grant of an evicted client (R11).

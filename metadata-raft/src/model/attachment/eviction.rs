@@ -44,8 +44,20 @@ impl State {
     }
 
     /// Other clients keep the volume, and publications stay. For an unknown client nothing changes.
-    pub(in crate::model) fn detach_client(&mut self, id: VolumeId, client: ClientId) -> Response {
+    pub(in crate::model) fn detach_client(
+        &mut self,
+        id: VolumeId,
+        client: ClientId,
+        evicted_grant: Option<Epoch>,
+    ) -> Response {
         let volume = self.require_volume(id)?;
+        let evicted = self.absent(id).map(|grant| (grant.client, grant.epoch));
+        if evicted_grant.is_some_and(|epoch| evicted != Some((client, epoch))) {
+            return Err(Refusal::aborted(format!(
+                "cannot detach client {client} from volume {}: its eviction has ended",
+                volume.name
+            )));
+        }
         let is_sharer = self
             .sharing(id)
             .is_some_and(|sharing| sharing.lists(client));

@@ -165,7 +165,8 @@ impl State {
                 create.name
             )));
         }
-        self.create_new(create, limits)?;
+        self.check_name_is_free(&create.name)?;
+        self.create_volume(create, &limits.into(), None)?;
         let mut volume = Volume::clone(self.require_volume(create.volume)?);
         volume.epoch = self.mirrors.retired;
         self.record_attributes(volume.id);

@@ -12,7 +12,7 @@ use ashlar_proto::ids::VolumeId;
 
 use super::choose::Looked;
 use crate::model::command::{Answer, Response};
-use crate::model::image::{IMAGE_VERSION, ImageError, Record, decode};
+use crate::model::image::{IMAGE_VERSION, ImageError, Record, decode, decode_whole};
 use crate::model::refusal::Refusal;
 pub use crate::model::stored::record::{Opening, RestoreStep};
 use crate::model::{Feature, State, VolumeRecord, check_state};
@@ -82,6 +82,7 @@ fn volume_of(record: &Record) -> Option<VolumeId> {
         | Record::Limits(volume, _)
         | Record::Migration(volume, _)
         | Record::Idle(volume, _)
+        | Record::Whole(volume, _)
         | Record::Trashed(volume, _)
         | Record::Absent(volume, _) => Some(*volume),
         _ => None,
@@ -180,6 +181,10 @@ impl RestoreStep {
             };
             rest = after;
             let needed = |r: &Record| match r {
+                Record::Whole(_, json) => {
+                    let level = decode_whole(json).map_or(0, |record| record.level());
+                    level.max(Feature::Extensions.level())
+                }
                 Record::TrashRetention(..) | Record::Trashed(..) => Feature::Trash.level(),
                 Record::Mirror(_) | Record::RetiredEpoch(_) => Feature::Mirrors.level(),
                 Record::Followed(..) => Feature::MirrorSuccession.level(),

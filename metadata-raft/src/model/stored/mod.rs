@@ -2,6 +2,7 @@
 //!
 //! Invariant: they are frozen. They are released both as positional bincode and as exhaustive Rust
 //! types, so none gains a field or a variant. Only the private `Record` may gain variants, at its end.
+//! New commands go into `Action`, and new state of a volume into `VolumeRecord`.
 
 pub(super) mod cluster;
 pub(super) mod command;

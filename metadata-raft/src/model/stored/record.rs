@@ -58,6 +58,8 @@ pub(in crate::model) enum Record {
     Orphaned(DiskId),
     Followed(VolumeId, Attributes),
     Verification(ScheduleId, Verification),
+    /// A whole `VolumeRecord` as JSON. It replaces the parts before it.
+    Whole(VolumeId, String),
 }
 
 /// One remembered answer.

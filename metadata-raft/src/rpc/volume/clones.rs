@@ -18,8 +18,8 @@ use crate::consensus::fault::{Fault, unexpected};
 use crate::context::Context;
 use crate::leader::liveness::{View, layers};
 use crate::model::{
-    Answer, CloneVolume, Feature, NewSnapshot, Operation, RequestKey, ReserveSnapshots, Source,
-    State, Volume, no_such_pool, validate,
+    Action, Answer, CloneVolume, Content, Feature, NewSnapshot, Operation, RequestKey,
+    ReserveSnapshots, Source, State, Volume, no_such_pool, validate,
 };
 use crate::planner::relocation::{self, migrate};
 use crate::rpc::convert::{self, round_up, snapshot_id, volume_id};
@@ -61,13 +61,16 @@ async fn clone_in_place(
         Asked::VolumeId(id) => Source::Volume(volume_id(id)?),
     };
     cx.consensus.linearize().await?;
-    let limits = convert::limits(request.limits.as_ref());
     let plan = cx.with_view(|state, view| plan(state, view, &key, &request, source))?;
-    let is_new = enforces_new_name(cx, request.must_be_new);
-    let operation = |clone| match limits.is_none() {
-        _ if is_new => Operation::CloneNew(clone, limits),
-        true => Operation::CloneVolume(clone),
-        false => Operation::CloneLimited(clone, limits),
+    let must_be_new = enforces_new_name(cx, request.must_be_new);
+    let operation = |clone| {
+        let (content, settings) = (Content::Clone(clone), convert::settings(&request));
+        Action::Create {
+            content,
+            settings,
+            must_be_new,
+        }
+        .operation()
     };
     let (mut clone, of) = match plan {
         Plan::Existing(volume) => return Ok(*volume),
@@ -185,10 +188,10 @@ fn plan(
         created_unix_ms: unix_ms(),
     };
     if let Some(existing) = state.volume_by_name(&request.name) {
-        let limits = convert::limits(request.limits.as_ref());
+        let settings = convert::settings(request);
         clone.size_bytes = size_bytes.unwrap_or(existing.size_bytes);
         clone.min_replicas = min_replicas.unwrap_or(existing.min_replicas);
-        return match state.existing_clone(&clone, limits) {
+        return match state.equal_clone(&clone, &settings) {
             Some(Ok(Answer::Volume(volume))) => {
                 Ok(Plan::Existing(Box::new(judged_message(view, &volume))))
             }

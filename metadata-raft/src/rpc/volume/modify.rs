@@ -7,7 +7,6 @@ use std::collections::HashMap;
 
 use ashlar_platform::clock;
 use ashlar_proto::ids::{Epoch, SnapshotId};
-use ashlar_proto::placement::Placement;
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::weight::Weight;
 use tonic::Status;
@@ -18,8 +17,8 @@ use crate::clock::unix_ms;
 use crate::consensus::fault::Fault;
 use crate::context::Context;
 use crate::model::{
-    Command, LabelVolume, Labels, LimitsChange, ModifyVolume, NewSnapshot, Operation, RequestKey,
-    ReserveSnapshots, validate,
+    Action, Changes, Command, LabelVolume, Labels, LimitsChange, ModifyVolume, NewSnapshot,
+    Operation, RequestKey, ReserveSnapshots, validate,
 };
 use crate::planner::placement::replica_count;
 use crate::rpc::convert::{self, volume_id};
@@ -31,22 +30,6 @@ struct Modification {
     modify: ModifyVolume,
     /// The volume's epoch, if its primary must hold writes. A new epoch invalidates the hold.
     hold_at: Option<Epoch>,
-}
-
-/// The changes that are stored as labels.
-#[derive(Clone, Copy)]
-struct Labeled {
-    placement: Option<Placement>,
-    weight: Option<u32>,
-}
-
-/// Combines all changes into one command, of the lowest feature level that can carry them.
-fn operation(modify: ModifyVolume, labeled: Labeled) -> Operation {
-    match (labeled.placement, labeled.weight) {
-        (placement, Some(weight)) => Operation::ModifyWeighted(modify, placement, weight),
-        (Some(placement), None) => Operation::ModifyPlaced(modify, placement),
-        (None, None) => Operation::ModifyVolume(modify),
-    }
 }
 
 pub(crate) async fn modify_volume(
@@ -61,7 +44,7 @@ pub(crate) async fn modify_volume(
     if let Some(replicas) = replicas {
         validate::replica_counts(replicas, min_replicas.unwrap_or(1))?;
     }
-    let labeled = Labeled {
+    let changes = Changes {
         placement: convert::placement(request.placement)?,
         weight: request.weight,
     };
@@ -96,8 +79,10 @@ pub(crate) async fn modify_volume(
     };
     let commit = |planned: Modification| async move {
         match planned.hold_at {
-            Some(_) => modify_held(cx, key, planned.modify, labeled).await,
-            None => propose_volume(cx, key, operation(planned.modify, labeled)).await,
+            Some(_) => modify_held(cx, key, planned.modify, changes).await,
+            None => {
+                propose_volume(cx, key, Action::Modify(planned.modify, changes).operation()).await
+            }
         }
     };
     let modified = commit_planned(plan, commit).await;
@@ -138,11 +123,11 @@ async fn modify_held(
     cx: &Context,
     key: RequestKey,
     mut modify: ModifyVolume,
-    labeled: Labeled,
+    changes: Changes,
 ) -> Result<pb::Volume, Fault> {
     let id = SnapshotId::generate();
     let taking = cx.leader.snapshots.begin(vec![id]);
-    let changes = cx.consensus.shared().subscribe();
+    let updates = cx.consensus.shared().subscribe();
     let began = clock::now();
     let reserve = ReserveSnapshots {
         snapshots: vec![NewSnapshot {
@@ -160,10 +145,10 @@ async fn modify_held(
         operation: Operation::ReserveForClone(reserve),
     };
     cx.consensus.propose(command).await?;
-    let modified = match await_held(cx, &[id], began, changes).await {
+    let modified = match await_held(cx, &[id], began, updates).await {
         Ok(commits) => {
             modify.held = commits.first().and_then(|c| c.holder);
-            propose_volume(cx, key, operation(modify, labeled)).await
+            propose_volume(cx, key, Action::Modify(modify, changes).operation()).await
         }
         Err(why) => Err(Status::aborted(format!(
             "cannot pause writes, as for a snapshot, to remove an in-sync replica: {why}"

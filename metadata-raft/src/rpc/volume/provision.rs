@@ -1,7 +1,6 @@
 //! Volume RPCs: create, get, list and resize.
 
 use ashlar_proto::ids::VolumeId;
-use ashlar_proto::limits::Limits;
 use ashlar_proto::rpc::metadata as pb;
 use tonic::Status;
 
@@ -11,7 +10,10 @@ use super::{enforces_new_name, judged_message, propose_volume, remembered_volume
 use crate::clock::unix_ms;
 use crate::consensus::fault::{Fault, unexpected};
 use crate::context::Context;
-use crate::model::{self, Answer, CreateVolume, Operation, Pool, RequestKey, State, validate};
+use crate::model::{
+    self, Action, Answer, Content, CreateVolume, Operation, Pool, RequestKey, Settings, State,
+    validate,
+};
 use crate::planner::placement::{self, Wish, growth};
 use crate::rpc::convert::{self, round_up, volume_id};
 use crate::rpc::schedules::check_class_schedules;
@@ -35,18 +37,23 @@ pub(crate) async fn create_volume(
         }
         return create_clone(cx, key, request, &source).await;
     }
-    let limits = convert::limits(request.limits.as_ref());
-    let is_new = enforces_new_name(cx, request.must_be_new);
-    let operation = |create| match (request.restore, limits.is_none()) {
-        (true, _) => Operation::CreateToRestore(create, limits),
-        _ if is_new => Operation::CreateNew(create, limits),
-        // The only variant that the first feature level supports.
-        (false, true) => Operation::CreateVolume(create),
-        (false, false) => Operation::CreateLimited(create, limits),
+    let settings = convert::settings(&request);
+    let must_be_new = enforces_new_name(cx, request.must_be_new) && !request.restore;
+    let operation = |create| {
+        let content = match request.restore {
+            true => Content::Restore(create),
+            false => Content::Empty(create),
+        };
+        Action::Create {
+            content,
+            settings: settings.clone(),
+            must_be_new,
+        }
+        .operation()
     };
     // Fixed for the request, so that plans differ only if the state does.
     let (id, now) = (VolumeId::generate(), unix_ms());
-    let plan = || plan_volume(cx, &key, &request, limits, id, now);
+    let plan = || plan_volume(cx, &key, &request, &settings, id, now);
     let commit = |create: CreateVolume| propose_volume(cx, key, operation(create));
     // Apply validates the command, so a successful creation needs no read barrier. Any other
     // outcome does, including a refusal, which may result from a stale plan.
@@ -70,7 +77,7 @@ pub(crate) fn place_volume(
         cx,
         &RequestKey::generate(),
         request,
-        Limits::default(),
+        &Settings::default(),
         id,
         unix_ms(),
     )? {
@@ -84,7 +91,7 @@ fn plan_volume(
     cx: &Context,
     key: &RequestKey,
     request: &pb::CreateVolumeRequest,
-    limits: Limits,
+    settings: &Settings,
     id: VolumeId,
     created_unix_ms: u64,
 ) -> Result<Plan<CreateVolume>, Fault> {
@@ -97,7 +104,7 @@ fn plan_volume(
         if request.must_be_new {
             state.check_name_is_free(&create.name)?;
         }
-        if let Some(existing) = state.existing_volume(&create, limits) {
+        if let Some(existing) = state.equal_volume(&create, settings) {
             return match existing? {
                 Answer::Volume(volume) => Ok(Plan::Done(Box::new(judged_message(view, &volume)))),
                 other => Err(unexpected(&other)),

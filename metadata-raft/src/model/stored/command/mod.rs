@@ -276,6 +276,7 @@ pub enum Operation {
     /// Whether there are tickets, and whether they are required.
     SetTicketPolicy(TicketPolicy),
     /// Brings back a part of what metadata were (docs/internals/recovery.md, L2).
+    /// With a `version` from 2^31, it is the envelope of a newer command instead.
     Restore(RestoreStep),
     /// Every member, daemon and volume client speaks a level: what is new in it may be used from now on.
     RaiseLevel {
@@ -542,7 +543,7 @@ impl Operation {
                 Outcome::Running | Outcome::Done | Outcome::Failed(_) | Outcome::Skipped(_) => 1,
                 Outcome::Waiting => 2,
             },
-            Self::Restore(step) => step.level(),
+            Self::Restore(step) => step.envelope_level().unwrap_or_else(|| step.level()),
             Self::RaiseLevel { .. }
             | Self::ModifyVolume(_)
             | Self::ModifyPlaced(..)

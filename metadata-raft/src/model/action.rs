@@ -1,0 +1,208 @@
+//! The commands that can grow (docs/internals/metadata.md, "Extensions"). Every new command is a
+//! variant of [`Action`], and every new option a field of one.
+//!
+//! Invariants:
+//! - An action is logged as the oldest released `Operation` that holds all of it. Any other is
+//!   logged as JSON in an envelope, with its feature level.
+//! - A new field is omitted while it has its default (`skip_serializing_if`), because members
+//!   refuse unknown fields. Names are never changed.
+
+use ashlar_proto::ids::{ClientId, Epoch, SnapshotId, VolumeId};
+use ashlar_proto::limits::Limits;
+use ashlar_proto::placement::Placement;
+use serde::{Deserialize, Serialize};
+
+use super::recovery::RestoreStep;
+use super::{
+    CloneVolume, CreateVolume, Feature, ModifyVolume, Operation, Refusal, Response, Settings, State,
+};
+
+/// `Operation` cannot gain a variant, so the envelope is a `Restore`. Its `version` is this number
+/// plus the action's feature level.
+const ENVELOPE: u32 = 1 << 31;
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) enum Action {
+    Create {
+        content: Content,
+        settings: Settings,
+        /// Otherwise an equal volume of that name is returned.
+        must_be_new: bool,
+    },
+    Modify(ModifyVolume, Changes),
+    Detach {
+        volume: VolumeId,
+        client: ClientId,
+        /// Only if the client is still evicted under the grant of this epoch (R11).
+        evicted_grant: Option<Epoch>,
+    },
+}
+
+/// What a new volume starts with.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Content {
+    Empty(CreateVolume),
+    /// It opens only for a restore, until that ends.
+    Restore(CreateVolume),
+    Clone(CloneVolume),
+}
+
+/// The changes that `ModifyVolume` has no field for. `None` keeps a setting.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Changes {
+    pub placement: Option<Placement>,
+    pub weight: Option<u32>,
+}
+
+impl Action {
+    /// The feature level of its envelope. The patterns name every field, so that a new one gets its level here.
+    fn level(&self) -> u32 {
+        let extensions = Feature::Extensions.level();
+        match self {
+            Self::Create {
+                content: _,
+                settings,
+                must_be_new: _,
+            } => settings.level().max(extensions),
+            Self::Modify(
+                _,
+                Changes {
+                    placement: _,
+                    weight: _,
+                },
+            )
+            | Self::Detach {
+                volume: _,
+                client: _,
+                evicted_grant: _,
+            } => extensions,
+        }
+    }
+
+    /// `Operation::kind` of its envelope.
+    pub(super) fn kind(&self) -> u8 {
+        match self {
+            Self::Create { .. } => 200,
+            Self::Modify(..) => 201,
+            Self::Detach { .. } => 202,
+        }
+    }
+
+    pub(super) fn apply(&self, state: &mut State) -> Response {
+        match self {
+            Self::Create {
+                content,
+                settings,
+                must_be_new,
+            } => {
+                if *must_be_new {
+                    state.check_name_is_free(match content {
+                        Content::Empty(new) | Content::Restore(new) => &new.name,
+                        Content::Clone(clone) => &clone.name,
+                    })?;
+                }
+                match content {
+                    Content::Empty(new) => state.create_volume(new, settings, None),
+                    Content::Restore(new) => {
+                        state.create_volume(new, settings, Some(SnapshotId::NIL))
+                    }
+                    Content::Clone(clone) => state.clone_volume(clone, settings),
+                }
+            }
+            Self::Modify(modify, changes) => state.modify_volume(modify, *changes),
+            Self::Detach {
+                volume,
+                client,
+                evicted_grant,
+            } => state.detach_client(*volume, *client, *evicted_grant),
+        }
+    }
+
+    /// The released command that comes closest. It may lack a part of the action.
+    fn closest(self) -> Operation {
+        match self {
+            Self::Create {
+                content,
+                settings,
+                must_be_new,
+                ..
+            } => match (content, settings.limits) {
+                (Content::Restore(new), limits) => Operation::CreateToRestore(new, limits),
+                (Content::Empty(new), limits) if must_be_new => Operation::CreateNew(new, limits),
+                (Content::Empty(new), limits) if limits.is_none() => Operation::CreateVolume(new),
+                (Content::Empty(new), limits) => Operation::CreateLimited(new, limits),
+                (Content::Clone(new), limits) if must_be_new => Operation::CloneNew(new, limits),
+                (Content::Clone(new), limits) if limits.is_none() => Operation::CloneVolume(new),
+                (Content::Clone(new), limits) => Operation::CloneLimited(new, limits),
+            },
+            Self::Modify(modify, changes) => match (changes.placement, changes.weight) {
+                (placement, Some(weight)) => Operation::ModifyWeighted(modify, placement, weight),
+                (Some(placement), None) => Operation::ModifyPlaced(modify, placement),
+                (None, None) => Operation::ModifyVolume(modify),
+            },
+            Self::Detach { volume, client, .. } => Operation::DetachClient { volume, client },
+        }
+    }
+
+    /// The form in which the action is logged.
+    pub fn operation(self) -> Operation {
+        let released = self.clone().closest();
+        if Self::of(&released).is_ok_and(|same| same == self) {
+            return released;
+        }
+        Operation::Restore(RestoreStep {
+            first: false,
+            version: ENVELOPE + self.level(),
+            // An empty envelope is refused when it is applied.
+            records: serde_json::to_vec(&self).unwrap_or_default(),
+            opening: None,
+        })
+    }
+
+    /// The action of an envelope, or of a released command that an action has replaced.
+    pub(super) fn of(operation: &Operation) -> Result<Self, Refusal> {
+        let create = |content, limits: Limits, must_be_new| Self::Create {
+            content,
+            settings: limits.into(),
+            must_be_new,
+        };
+        let modify =
+            |modify, placement, weight| Self::Modify(modify, Changes { placement, weight });
+        let none = Limits::default();
+        Ok(match operation.clone() {
+            Operation::CreateVolume(new) => create(Content::Empty(new), none, false),
+            Operation::CreateLimited(new, limits) => create(Content::Empty(new), limits, false),
+            Operation::CreateNew(new, limits) => create(Content::Empty(new), limits, true),
+            Operation::CreateToRestore(new, limits) => create(Content::Restore(new), limits, false),
+            Operation::CloneVolume(new) => create(Content::Clone(new), none, false),
+            Operation::CloneLimited(new, limits) => create(Content::Clone(new), limits, false),
+            Operation::CloneNew(new, limits) => create(Content::Clone(new), limits, true),
+            Operation::ModifyVolume(base) => modify(base, None, None),
+            Operation::ModifyPlaced(base, placement) => modify(base, Some(placement), None),
+            Operation::ModifyWeighted(base, placement, weight) => {
+                modify(base, placement, Some(weight))
+            }
+            Operation::DetachClient { volume, client } => Self::Detach {
+                volume,
+                client,
+                evicted_grant: None,
+            },
+            Operation::Restore(step) if step.is_envelope() => serde_json::from_slice(&step.records)
+                .map_err(|error| Refusal::invalid(format!("cannot decode the command: {error}")))?,
+            _ => return Err(Refusal::internal("the command is no action")),
+        })
+    }
+}
+
+impl RestoreStep {
+    /// The feature level of the action that it carries, if it is an envelope.
+    pub(super) fn envelope_level(&self) -> Option<u32> {
+        self.version.checked_sub(ENVELOPE)
+    }
+
+    pub(crate) fn is_envelope(&self) -> bool {
+        self.envelope_level().is_some()
+    }
+}

@@ -1,0 +1,91 @@
+//! Actions and whole volume records, which are stored as JSON.
+
+use ashlar_proto::limits::Limits;
+
+use super::histories::History;
+use crate::model::image::Record;
+use crate::model::tests::*;
+
+fn exclusive_restore() -> Operation {
+    let limits = Limits {
+        read_iops: 7,
+        ..Limits::default()
+    };
+    let content = Content::Restore(create("one", VOLUME, 3));
+    Action::Create {
+        content,
+        settings: limits.normal().into(),
+        must_be_new: true,
+    }
+    .operation()
+}
+
+/// A new field fails this unless its default is omitted.
+#[test]
+fn the_json_of_earlier_levels_stays_the_same() {
+    for line in include_str!("../../../../testdata/pinned/actions.jsonl").lines() {
+        let action: Action = serde_json::from_str(line).unwrap();
+        assert_eq!(serde_json::to_string(&action).unwrap(), line);
+    }
+    for line in include_str!("../../../../testdata/pinned/volume-records.jsonl").lines() {
+        let record: VolumeRecord = serde_json::from_str(line).unwrap();
+        assert_eq!(serde_json::to_string(&record).unwrap(), line);
+    }
+}
+
+#[test]
+fn a_released_command_needs_no_higher_level_as_an_action() {
+    let (mut history, mut kinds) = (History::new(5, 1), std::collections::BTreeSet::new());
+    for _ in 0..3000 {
+        let (released, _) = history.step();
+        if let Ok(action) = Action::of(&released) {
+            let logged = action.clone().operation();
+            assert!(logged.level() <= released.level(), "{released:?}");
+            assert_eq!(Action::of(&logged), Ok(action));
+            kinds.insert(released.kind());
+        }
+    }
+    assert_eq!(kinds.len(), 11);
+}
+
+#[test]
+fn an_action_without_a_released_form_is_applied_once_from_its_envelope() {
+    let mut m = Machine::new(3);
+    let (request, operation) = (key(1000), exclusive_restore());
+    assert_eq!(operation.level(), 6);
+    let command = Command { request, operation };
+    let first = apply(&mut m.state, &command).unwrap();
+    assert!(m.volume().is_restoring());
+    assert_eq!(m.state.limits(VOLUME).read_iops, 7);
+    assert_eq!(apply(&mut m.state, &command), Ok(first));
+    assert_eq!(m.refused(exclusive_restore()), RefusalCode::AlreadyExists);
+}
+
+#[test]
+fn an_unknown_field_is_refused() {
+    let Operation::Restore(mut step) = exclusive_restore() else {
+        panic!("no envelope");
+    };
+    let json = String::from_utf8(step.records).unwrap();
+    step.records = json.replace(r#""limits""#, r#""color":1,"limits""#).into();
+    let refusal = Machine::new(3).run(Operation::Restore(step)).unwrap_err();
+    assert!(refusal.message.contains("color"), "{refusal}");
+}
+
+#[test]
+fn a_whole_record_restores_every_field_and_index() {
+    let mut history = History::new(5, 2);
+    for _ in 0..1000 {
+        drop(history.step());
+        let state = &history.machine.state;
+        let mut copy = state.clone();
+        for (id, record) in state.records.iter() {
+            copy.put_record(id, VolumeRecord::default());
+            copy.restore(Record::whole(id, record).unwrap()).unwrap();
+        }
+        assert_eq!(
+            (&copy.records, &copy.indexes),
+            (&state.records, &state.indexes)
+        );
+    }
+}
