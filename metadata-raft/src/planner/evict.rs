@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_proto::ids::{ClientId, Epoch, ReplicaState, VolumeId};
 
 use super::{DiskView, offline_rebuild};
-use crate::model::{Feature, Group, Obstacle, Operation, Replica, State, Volume};
+use crate::model::{Action, Feature, Group, Obstacle, Operation, Replica, State, Volume};
 
 /// Holders that one round is about.
 pub const ROUND_MAX: usize = 100;
@@ -84,14 +84,14 @@ fn needs_exclusion(volume: &Volume, view: &dyn DiskView) -> bool {
             .all(|group| group.iter().any(is_source))
 }
 
-/// The evicted clients to detach, because a rebuild waits for their return (R11, rule 6).
+/// The commands that detach evicted clients, because a rebuild waits for their return (R11, rule 6).
 /// `is_stalled`: whether a volume's maintenance makes no progress.
 pub(crate) fn plan_detaches(
     state: &State,
     view: &dyn DiskView,
     is_silent: impl Fn(ClientId) -> bool,
     is_stalled: impl Fn(VolumeId) -> bool,
-) -> Vec<(VolumeId, ClientId)> {
+) -> Vec<Action> {
     if !state.supports(Feature::UnrestrictedMaintenance) {
         return Vec::new();
     }
@@ -112,9 +112,13 @@ pub(crate) fn plan_detaches(
         .chain(state.neglected())
         .collect();
     let blocking = waiting.into_iter().filter_map(|id| {
-        let (volume, client) = (state.volume(id)?, state.absent(id)?.client);
+        let (volume, grant) = (state.volume(id)?, state.absent(id)?);
         let blocks = volume.groups.iter().any(may_be_suspect) && is_stalled(id);
-        (blocks && is_silent(client)).then_some((id, client))
+        (blocks && is_silent(grant.client)).then(|| Action::Detach {
+            volume: id,
+            client: grant.client,
+            evicted_grant: state.supports(Feature::Extensions).then_some(grant.epoch),
+        })
     });
     blocking.take(ROUND_MAX).collect()
 }

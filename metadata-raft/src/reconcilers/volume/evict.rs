@@ -16,7 +16,7 @@ use ashlar_proto::ids::ClientId;
 use crate::consensus::role::leads;
 use crate::context::Context;
 use crate::leader::client_search::SEARCH_TIME;
-use crate::model::{Command, Operation, RequestKey, State};
+use crate::model::{Command, RequestKey, State};
 use crate::planner::evict;
 
 /// Pause between rounds.
@@ -61,11 +61,14 @@ async fn round(cx: &Context, after: Option<Duration>) {
         let blocking = evict::plan_detaches(state, view, is_silent, is_stalled);
         (evict::plan(state, view, is_silent), blocking)
     });
-    for (volume, client) in blocking {
-        tracing::warn!(%volume, %client, "detaching an evicted client, because its volume's replicas lost power and cannot be rebuilt while it may return");
+    for detach in blocking {
+        tracing::warn!(
+            ?detach,
+            "detaching an evicted client, because its volume's replicas lost power and cannot be rebuilt while it may return"
+        );
         let command = Command {
             request: RequestKey::generate(),
-            operation: Operation::DetachClient { volume, client },
+            operation: detach.operation(),
         };
         // If the leader has changed, the next round plans again.
         let _ = cx.consensus.propose(command).await;

@@ -94,7 +94,38 @@ fn an_evicted_client_is_detached_only_if_a_power_loss_stalls_the_rebuild() {
         };
         run(&mut state, Operation::RegisterDisk(rebooted));
     }
-    assert_eq!(detached(&state, true, true), [(VOLUME, CLIENT)]);
+    let planned = |state: &State| detached(state, true, true).remove(0).operation();
+    let (volume, client) = (VOLUME, CLIENT);
+    assert_eq!(planned(&state), Operation::DetachClient { volume, client });
     assert!(detached(&state, false, true).is_empty());
     assert!(detached(&state, true, false).is_empty());
+
+    // From level 6, a delayed detach spares a client that has reattached, even if it is evicted again.
+    run(
+        &mut state,
+        Operation::RaiseLevel {
+            level: 6,
+            release: String::new(),
+        },
+    );
+    let delayed = Command {
+        request: RequestKey::generate(),
+        operation: planned(&state),
+    };
+    let open = OpenVolume {
+        volume,
+        client,
+        node: NodeId::NIL,
+        client_name: String::new(),
+        force: false,
+    };
+    let grant = state.absent(VOLUME).unwrap().epoch;
+    run(&mut state, Operation::OpenToLast(open, grant));
+    assert!(apply(&mut state, &delayed).is_err());
+    let silent = plan(&state, &view, |_| true);
+    run(&mut state, silent[0].operation());
+    assert!(apply(&mut state, &delayed).is_err());
+    let current = planned(&state);
+    run(&mut state, current);
+    assert_eq!(state.absent(VOLUME), None);
 }
