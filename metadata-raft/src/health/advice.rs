@@ -14,6 +14,7 @@ use crate::leader::liveness::{View, layers};
 use crate::model::{self, Group, Volume};
 use crate::planner::DiskView as _;
 use crate::planner::obstacle::{self, Obstacle};
+use crate::planner::offline_rebuild::attempts::stranded_disks;
 use crate::planner::placement::replacement::place_move;
 use crate::planner::relocation::check_may_move;
 
@@ -199,8 +200,26 @@ impl Adviser<'_> {
         Some(advice(format!("{wanted}: {obstacle}"), obstacle.way_out()))
     }
 
+    /// The leader's refusal to let a maintenance attachment exclude offline replicas.
+    fn veto(&self) -> Option<Advice> {
+        self.view.state.maintenance(self.volume).due()?;
+        let doubted = stranded_disks(self.view, self.volume, |disk| !self.view.alive(disk))?;
+        let doubted = list(doubted.into_iter().map(|disk| self.name(disk)))?;
+        Some(advice(
+            format!(
+                "another node to reach {doubted}, before an offline replica may be excluded: {}",
+                self.offline(true)?
+            ),
+            "Bring the offline disk back, or check the firewall, routes and certificate of the \
+             node that is not reached.",
+        ))
+    }
+
     /// The obstacle of work that needs a primary, if the volume has none that works.
     fn primary_obstacle(&self) -> Option<Advice> {
+        if let Some(veto) = self.veto() {
+            return Some(veto);
+        }
         if self.activity.is_maintenance_stalled {
             return Some(advice(
                 "a storage daemon that reaches all of its replicas; the last one made no progress",

@@ -747,3 +747,58 @@ fn disk_files_in_memory_or_with_copy_on_write_are_advisories() {
     world.report_file(1, |file| file.copy_on_write = true);
     assert_led_by(&world.after(0), ok, &rules::FILE_COPY_ON_WRITE, &subjects);
 }
+
+#[test]
+fn the_veto_of_an_exclusion_is_named() {
+    use ashlar_proto::ids::{GroupIndex, ReplicaState};
+
+    use crate::model::{ChangeReplicas, ReplicaChange};
+
+    let mut world = World::new();
+    let (volume, client) = (VOLUME, CLIENT);
+    world.apply(Operation::OpenVolume(OpenVolume {
+        volume,
+        client,
+        node: NodeId::NIL,
+        client_name: String::new(),
+        force: false,
+    }));
+    let states = [
+        ReplicaState::InSync,
+        ReplicaState::InSync,
+        ReplicaState::Stale,
+    ];
+    let change = |(n, state)| ReplicaChange {
+        group: GroupIndex(0),
+        disk: DiskId([n; 16]),
+        state,
+        incarnation: Incarnation(1),
+    };
+    let (epoch, changes) = (
+        world.volume().epoch,
+        (1..).zip(states).map(change).collect(),
+    );
+    world.apply(Operation::ChangeReplicas(ChangeReplicas {
+        volume,
+        client,
+        epoch,
+        changes,
+    }));
+    world.apply(Operation::DetachClient { volume, client });
+    world.reports[0] = None;
+    world.after(60);
+    let rebuild = |world: &World| {
+        let mut waits = world.waits().into_iter();
+        waits.find(|(wait, _)| *wait == Waiting::Rebuild).unwrap().1
+    };
+    assert!(rebuild(&world).contains("its turn"), "{}", rebuild(&world));
+    world
+        .liveness
+        .data_paths
+        .verdict
+        .doubted
+        .insert(DiskId([2; 16]));
+    let text = rebuild(&world);
+    let (doubted, offline) = text.split_once("may be excluded").expect(&text);
+    assert!(doubted.contains("n2") && offline.contains("n1"), "{text}");
+}

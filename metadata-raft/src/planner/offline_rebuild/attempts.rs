@@ -188,7 +188,8 @@ impl Turns {
             return false;
         }
         if living.is_empty() {
-            return strands_a_group(view, volume, asked);
+            let is_excluded = |disk| asked.disks.iter().any(|(asked, _)| *asked == disk);
+            return stranded_disks(view, volume, is_excluded).is_some();
         }
         if living.iter().any(|(_, silent)| *silent < PATIENCE) {
             return true;
@@ -219,13 +220,17 @@ impl Turns {
     }
 }
 
-/// Whether an exclusion would leave a group in sync only on disks that no other node reaches.
-fn strands_a_group(view: &dyn DiskView, volume: &Volume, asked: &Unreached) -> bool {
-    let is_excluded = |disk: &DiskId| asked.disks.iter().any(|(asked, _)| asked == disk);
-    volume.groups.iter().any(|group| {
+/// The disks on which an exclusion would leave a group in sync, if no other node reaches them.
+pub(crate) fn stranded_disks(
+    view: &dyn DiskView,
+    volume: &Volume,
+    is_excluded: impl Fn(DiskId) -> bool,
+) -> Option<Vec<DiskId>> {
+    volume.groups.iter().find_map(|group| {
         let in_sync = group.iter().filter(|r| r.state == ReplicaState::InSync);
         let (gone, left): (Vec<DiskId>, Vec<DiskId>) =
-            in_sync.map(|r| r.disk).partition(is_excluded);
-        !gone.is_empty() && !left.is_empty() && left.iter().all(|disk| view.is_doubted(*disk))
+            in_sync.map(|r| r.disk).partition(|disk| is_excluded(*disk));
+        let are_doubted = left.iter().all(|disk| view.is_doubted(*disk));
+        (!gone.is_empty() && !left.is_empty() && are_doubted).then_some(left)
     })
 }
