@@ -5,6 +5,7 @@
 //! - [`image`] moves data between raw images and a [`Cluster`].
 //! - [`worker`] runs scheduled and requested backups for the metadata leader.
 //! - [`mirror`] replicates volumes between two clusters.
+//! - `formats` chooses between `segmented` and `packed`, which share the types of `job`.
 //!
 //! Invariants:
 //! - A backup exists exactly when its manifest does, and the manifest is written last (B1).
@@ -19,8 +20,10 @@ mod cluster;
 pub mod create;
 pub mod error;
 mod failure;
+mod formats;
 pub mod gc;
 pub mod image;
+mod job;
 mod location;
 pub mod mirror;
 pub mod nbd;
@@ -29,6 +32,7 @@ pub mod repository;
 pub mod restore;
 pub mod restore_in_place;
 pub mod retention;
+mod segmented;
 pub mod verify;
 pub mod worker;
 

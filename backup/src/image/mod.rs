@@ -22,11 +22,11 @@ pub use self::import::import;
 pub use self::qemu::VirtualDisk;
 pub use self::raw::Image;
 use crate::failure::{Failure, FailureKind as Kind, Result};
+use crate::job::restore::{Target, runs};
+use crate::job::write::Source;
 use crate::repository::SEGMENT_BYTES;
 use crate::repository::manifest::Geometry;
-use crate::repository::reader::{Target, runs};
 use crate::repository::segments::SegmentSet;
-use crate::repository::writer::Source;
 use crate::{Progress, in_flight};
 
 fn geometry(size_bytes: u64) -> Geometry {

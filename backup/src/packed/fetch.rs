@@ -16,9 +16,9 @@ use super::folder::{Folder, Listed, PackId, PackObject};
 use super::pack::{self, Block, Entry};
 use super::{BATCH_BLOCKS, BLOCK, BlockNumber};
 use crate::error::Damage;
+use crate::job::verify::Problem;
 use crate::repository::blocking;
 use crate::repository::storage::buffer;
-use crate::verify::Problem;
 use crate::{BackupError, Repository, Result};
 
 /// Packs that a caller should read at once. [`BYTES_IN_FLIGHT`] limits large ones.

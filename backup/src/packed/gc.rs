@@ -15,7 +15,7 @@ use super::folder::{Folder, Listing, ROOT};
 use super::map::{Maps, needs_of};
 use super::pack::{BLOCKS_MAX, Builder};
 use crate::error::Damage;
-use crate::gc::{Sweep, unknown};
+use crate::job::sweep::{Sweep, unknown};
 use crate::repository::blocking;
 use crate::{BackupError, Result};
 

@@ -21,8 +21,6 @@ pub(crate) mod writer;
 
 use crate::repository::manifest::BLOCK_BYTES;
 
-/// The number of this format, in descriptions and manifests.
-pub(crate) const FORMAT: u32 = 2;
 const BLOCK: usize = BLOCK_BYTES as usize;
 /// Blocks that are encoded or decoded in one blocking task.
 const BATCH_BLOCKS: usize = 256;

@@ -6,8 +6,8 @@ use super::fetch::{Batch, Fetcher, PACKS_IN_FLIGHT, RANGED_PERCENT, Want};
 use super::folder::{Folder, Listing};
 use super::map::{Map, Needs, extent};
 use super::{BLOCK, BlockNumber, pack};
+use crate::job::restore::{Contents, Target, write};
 use crate::repository::manifest::{BLOCK_BYTES, Page};
-use crate::repository::reader::{Contents, Target, write};
 use crate::{BackupError, Repository, Result};
 
 /// Bytes that a restore may download per 100 bytes of plaintext.

@@ -3,9 +3,9 @@
 use tokio::task::JoinSet;
 
 use super::pack::Builder;
+use crate::job::write::Counts;
 use crate::repository::blocking;
 use crate::repository::codec::Kind;
-use crate::repository::writer::Counts;
 use crate::{BackupError, Compression, Repository, Result};
 
 const IN_FLIGHT: usize = 3;

@@ -8,8 +8,9 @@ use super::BLOCK;
 use super::fetch::{Fetcher, Loss, PACKS_IN_FLIGHT, Want};
 use super::folder::{Folder, PackId};
 use super::map::{Map, Maps, Needs, add_maps, needs_of};
+use crate::job::share::Share;
+use crate::job::verify::{Problem, Report};
 use crate::repository::id::ContentId;
-use crate::verify::{Problem, Report, Share};
 use crate::{BackupError, Manifest, Progress, Repository, Result};
 
 pub(crate) async fn verify(

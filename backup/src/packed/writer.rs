@@ -19,11 +19,11 @@ use super::pack::{self, BLOCKS_MAX, Block, Builder};
 use super::reuse::Reusable;
 use super::uploads::Uploads;
 use super::{BATCH_BLOCKS, BLOCK, BlockNumber};
+use crate::job::write::{Counts, Job, is_zeros};
 use crate::repository::blocking;
 use crate::repository::codec::Kind;
 use crate::repository::id::ContentId;
 use crate::repository::manifest::BLOCK_BYTES;
-use crate::repository::writer::{Counts, Job, is_zeros};
 use crate::{BackupError, Result, activity};
 
 /// The stored size of a full pack, in segments.

@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::PACKED_FORMAT;
 use super::codec::{Compression, Kind};
 use super::id::ContentId;
 use crate::error::{BackupError, Damage, Result};
-use crate::packed;
 
 /// Segments of a page.
 pub const PAGE_SEGMENTS: u64 = 4096;
@@ -89,7 +89,7 @@ impl Manifest {
     }
 
     pub(crate) fn is_packed(&self) -> bool {
-        self.format == packed::FORMAT
+        self.format == PACKED_FORMAT
     }
 
     /// Its object's name.
@@ -156,11 +156,11 @@ impl Manifest {
         let damaged =
             |e: serde_json::Error| BackupError::damaged(name, Damage::Nonsense(e.to_string()));
         let Format { format } = serde_json::from_slice(text).map_err(damaged)?;
-        if format > packed::FORMAT {
+        if format > PACKED_FORMAT {
             return Err(BackupError::TooNew {
                 name: name.to_owned(),
                 found: format,
-                known: packed::FORMAT,
+                known: PACKED_FORMAT,
             });
         }
         let manifest: Self = serde_json::from_slice(text).map_err(damaged)?;

@@ -10,7 +10,6 @@ pub mod lock;
 pub mod manifest;
 pub mod reader;
 mod s3;
-mod segment_writer;
 pub mod segments;
 pub mod storage;
 pub mod writer;
@@ -40,8 +39,10 @@ pub const DESCRIPTION: &str = "ashlar-repository";
 const LOSSES: &str = "losses";
 /// Size limit of a loss record.
 const LOSS_BYTES_MAX: usize = 64 << 20;
+/// The number of the format with packs, in descriptions and manifests.
+const PACKED_FORMAT: u32 = 2;
 /// The newest format, which new repositories get by default.
-pub const FORMAT: u32 = crate::packed::FORMAT;
+pub const FORMAT: u32 = PACKED_FORMAT;
 /// Segments of a new repository: 1 MiB.
 pub const SEGMENT_BYTES: u32 = 1024 * 1024;
 /// Manifests or pages that are read at the same time: most are small, and each costs a round trip.
@@ -196,7 +197,7 @@ impl Repository {
 
     /// Whether new backups use format 2.
     pub(crate) fn is_packed(&self) -> bool {
-        self.description.format == crate::packed::FORMAT
+        self.description.format == PACKED_FORMAT
     }
 
     /// Makes sure that the description is still the one that was opened. Where a storage puts over what is there, it may be that of somebody

@@ -12,90 +12,22 @@ use std::collections::BTreeSet;
 use std::future::Ready;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use uuid::Uuid;
 
 use super::codec::{Compression, Kind};
 use super::id::ContentId;
 use super::lock::{Lock, Purpose};
-use super::manifest::{Geometry, Manifest, Origin};
-use super::segments::SegmentSet;
-use super::{Repository, now_unix_ms, segment_writer};
+use super::manifest::{Geometry, Manifest};
+use super::{Repository, now_unix_ms};
 use crate::error::{BackupError, Result};
-use crate::{Progress, packed};
+use crate::job::write::Job;
+pub use crate::job::write::{Plan, Reading, Source};
+use crate::{Progress, formats};
 
 /// Longest wait for a collection of garbage, which sees to it that it is shorter; one that was killed is in the way for [`super::lock::STALE`].
 const WAIT_MAX: Duration = Duration::from_secs(3600);
 /// Pause between two looks whether it is done.
 const WAIT_PAUSE: Duration = Duration::from_secs(2);
-
-/// What a backup is read from: a snapshot, which does not change.
-#[async_trait::async_trait]
-pub trait Source: Send + Sync {
-    /// Bytes of the volume; both numbers are multiples of 4096.
-    async fn read(&self, offset: u64, length: u32) -> std::io::Result<Bytes>;
-
-    /// The blocks in a range that changed since the plan's base, as segments of 4096 bytes counted
-    /// from `offset`. Calls come in ascending order. `None` means that only the plan is known.
-    async fn changed_blocks(&self, _offset: u64, _length: u64) -> Option<SegmentSet> {
-        None
-    }
-
-    /// Checks that all reads so far show the planned state.
-    async fn confirm(&self) -> Result<()> {
-        Ok(())
-    }
-}
-
-/// A backup to be made.
-#[derive(Debug)]
-pub struct Plan {
-    /// Of what.
-    pub origin: Origin,
-    /// Its size.
-    pub size_bytes: u64,
-    /// The backup to which `changed` refers; of the same volume, and complete.
-    pub base: Option<Manifest>,
-    /// What must be read: what changed since the base, or, without one, what is not zeros.
-    pub read: Reading,
-    /// The schedule that makes it.
-    pub schedule: Option<String>,
-    /// How new objects are packed.
-    pub compression: Compression,
-}
-
-impl Plan {
-    /// Whether the source is needed only if the base has lost objects.
-    pub fn reads_nothing(&self, geometry: Geometry) -> bool {
-        self.to_read(geometry).bytes() == 0
-    }
-
-    /// The segments to read.
-    fn to_read(&self, geometry: Geometry) -> SegmentSet {
-        let mut set = match &self.read {
-            Reading::All => SegmentSet::all(geometry),
-            Reading::Only(set) => set.clone(),
-        };
-        if let Some(base) = &self.base {
-            // If the volume grew, the base's last segment may have been shorter. What was written behind it is among
-            // what changed.
-            let last = base.geometry().segments() - 1;
-            if geometry.length(last) != base.geometry().length(last) {
-                set.add(geometry.offset(last), 1);
-            }
-        }
-        set
-    }
-}
-
-/// What must be read of a volume.
-#[derive(Debug)]
-pub enum Reading {
-    /// All of it.
-    All,
-    /// These segments.
-    Only(SegmentSet),
-}
 
 /// Makes a backup.
 ///
@@ -228,27 +160,6 @@ pub async fn delete(repository: &Repository, manifest_name: &str) -> Result<()> 
     result.and(released)
 }
 
-/// The work of a backup, for its manifest.
-#[derive(Default)]
-pub(crate) struct Counts {
-    pub read_bytes: u64,
-    pub sent_bytes: u64,
-    pub sent_objects: u64,
-}
-
-/// A running backup, as the writers of both formats see it.
-pub(crate) struct Job<'a> {
-    pub repository: &'a Repository,
-    pub source: &'a dyn Source,
-    pub geometry: Geometry,
-    pub plan: &'a Plan,
-    pub progress: &'a dyn Progress,
-    pub to_read: SegmentSet,
-    /// Whether [`Source::confirm`] alone proves the reads.
-    pub may_patch: bool,
-    base_pages: Vec<ContentId>,
-}
-
 impl Job<'_> {
     async fn run(
         &self,
@@ -258,10 +169,7 @@ impl Job<'_> {
     ) -> Result<Manifest> {
         let began_unix_ms = now_unix_ms();
         self.progress.begin(self.to_read.bytes());
-        let (ids, counts) = match self.repository.is_packed() {
-            true => Box::pin(packed::writer::write(self)).await?,
-            false => Box::pin(segment_writer::write(self)).await?,
-        };
+        let (ids, counts) = formats::write(self).await?;
         let text = |id: ContentId| {
             if id.is_nothing() {
                 String::new()
@@ -295,25 +203,6 @@ impl Job<'_> {
         Ok(manifest)
     }
 
-    pub fn base_page(&self, page: u64) -> ContentId {
-        self.base_pages
-            .get(page as usize)
-            .copied()
-            .unwrap_or(ContentId::NOTHING)
-    }
-
-    pub async fn read(&self, offset: u64, length: u32) -> Result<Bytes> {
-        let failed = |source| BackupError::Volume {
-            doing: format!("read {length} bytes at {offset} of the snapshot"),
-            source,
-        };
-        let plain = self.source.read(offset, length).await.map_err(failed)?;
-        if plain.len() != length as usize {
-            return Err(failed(std::io::ErrorKind::UnexpectedEof.into()));
-        }
-        Ok(plain)
-    }
-
     async fn publish(&self, manifest: &Manifest, lock: &Lock) -> Result<()> {
         let name = manifest.object_name();
         let text = manifest.to_bytes()?;
@@ -336,11 +225,4 @@ impl Job<'_> {
         }
         Ok(())
     }
-}
-
-/// Whether there is nothing but zeros.
-pub(crate) fn is_zeros(bytes: &[u8]) -> bool {
-    bytes
-        .chunks(64)
-        .all(|chunk| chunk.iter().fold(0, |all, byte| all | byte) == 0)
 }

@@ -6,18 +6,18 @@ use std::collections::{BTreeSet, HashSet};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::codec::Kind;
-use super::id::ContentId;
-use super::manifest::{content_name, parse_content_name};
-use super::writer::{Counts, Job, is_zeros};
-use super::{Stored, blocking, has_payload};
+use crate::job::write::{Counts, Job, is_zeros};
+use crate::repository::codec::Kind;
+use crate::repository::id::ContentId;
+use crate::repository::manifest::{content_name, parse_content_name};
+use crate::repository::{Stored, blocking, has_payload};
 use crate::{BackupError, Result, activity, in_flight};
 
 /// Listed names that cost about as much as one HEAD request.
 const NAMES_PER_HEAD: usize = 64;
 
 /// Returns the ids of the pages.
-pub(super) async fn write(job: &Job<'_>) -> Result<(Vec<ContentId>, Counts)> {
+pub(crate) async fn write(job: &Job<'_>) -> Result<(Vec<ContentId>, Counts)> {
     let writer = Writer {
         job,
         unlisted: unlisted(job).await?,
