@@ -21,7 +21,7 @@ use crate::SLOW;
 use crate::config::PoolValues;
 use crate::context::{Context, annotation, label};
 use crate::nodes::host_disk::STORAGE_LABEL;
-use crate::resources::{API_VERSION, Custom as _, PoolSpec, StoragePool, is_object_name};
+use crate::resources::{API_VERSION, PoolSpec, PoolStatus, StoragePool, is_object_name};
 use crate::rounds::{Errors, repeat};
 use crate::status::{self, Condition};
 use crate::volumes::persistent_volumes;
@@ -155,7 +155,7 @@ async fn apply(
         name_of(resource).to_owned(),
         pool.map(spec_of).unwrap_or_default(),
     );
-    let wanted = resource.spec().clone().or(before.clone());
+    let wanted = resource.spec.clone().or(before.clone());
     let (request_id, spec) = (request_id(), Some(wanted.message()));
     let pool = match pool {
         Some(pool) if wanted.message() == before.message() => pool.clone(),
@@ -209,15 +209,17 @@ async fn write_status(
     pool: Option<&pb::Pool>,
     applied: &anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let before = &resource.status;
-    let mut new = json!(pool.map(spec_of).unwrap_or_default());
-    new["observedGeneration"] = match applied {
-        Ok(()) => json!(resource.metadata.generation),
-        Err(_) => before["observedGeneration"].clone(),
+    let before = resource.status();
+    let new = PoolStatus {
+        observed_generation: match applied {
+            Ok(()) => resource.metadata.generation,
+            Err(_) => before.observed_generation,
+        },
+        actual: pool.map(spec_of).unwrap_or_default(),
+        disk_count: pool.map(|pool| pool.disk_count),
+        capacity: pool.map(|pool| size::format(pool.capacity_bytes)),
+        conditions: status::conditions(&before.conditions, &[Condition::applied(applied)]),
     };
-    new["diskCount"] = json!(pool.map(|pool| pool.disk_count));
-    new["capacity"] = json!(pool.map(|pool| size::format(pool.capacity_bytes)));
-    new["conditions"] = status::conditions(before, &[Condition::applied(applied)]);
     status::write(&cx.api.own(), resource, &new).await.map(drop)
 }
 

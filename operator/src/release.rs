@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::context::{Context, annotation};
 use crate::reverts::job_has;
 
-const CRDS: [&str; 4] = [
+pub const CRDS: [&str; 4] = [
     include_str!("../../charts/ashlar/crds/storagenodes.yaml"),
     include_str!("../../charts/ashlar/crds/storagepools.yaml"),
     include_str!("../../charts/ashlar/crds/storagevolumes.yaml"),

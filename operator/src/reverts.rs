@@ -22,7 +22,9 @@ use serde_json::json;
 use crate::FAST;
 use crate::context::{COMPONENT, Context, age_seconds, label};
 use crate::members::survey::claim_reference;
-use crate::resources::{Custom as _, VolumeRevert, VolumeSnapshot, VolumeSnapshotContent};
+use crate::resources::{
+    RevertPhase, RevertStatus, VolumeRevert, VolumeSnapshot, VolumeSnapshotContent,
+};
 use crate::rounds::{Errors, repeat};
 use crate::status::{self, Condition};
 use crate::volumes::volume_id;
@@ -68,8 +70,8 @@ pub async fn run(cx: &Context) {
         let (mut open, mut errors) = (requests.objects(), Errors::default());
         open.retain(|request| {
             !matches!(
-                request.status["phase"].as_str(),
-                Some("Succeeded" | "Failed")
+                request.status().phase,
+                Some(RevertPhase::Succeeded | RevertPhase::Failed)
             )
         });
         open.sort_by_key(|request| request.creation_timestamp());
@@ -103,7 +105,7 @@ async fn advance(cx: &Context, cached: &VolumeRevert) -> anyhow::Result<()> {
         return Ok(());
     };
     let claims = cx.api.within::<PersistentVolumeClaim>(&namespace);
-    let claim = claims.get(&request.spec().claim_name).await?;
+    let claim = claims.get(&request.spec.claim_name).await?;
     let is_bound_to = |volume: &Arc<_>| {
         claim_reference(volume)
             .and_then(|c| c.uid.clone())
@@ -113,17 +115,21 @@ async fn advance(cx: &Context, cached: &VolumeRevert) -> anyhow::Result<()> {
     let volume = persistent.as_ref().and_then(|volume| volume_id(cx, volume));
     // Another release of Ashlar may serve it.
     let is_foreign = persistent.is_some() && volume.is_none();
+    let before = request.status();
     let is_late = age_seconds(&request) > WAIT_SECONDS_MAX;
     let phase = match (
         cx.api.own::<Job>().get(&job_name(cx, &request)).await?,
         volume,
     ) {
         (Some(job), _) => outcome(cx, &job).await?,
-        _ if is_foreign && !(is_late && request.status.is_null()) => return Ok(()),
-        _ if request.status["phase"] == "Running" => Phase::Failed("its Job was deleted".into()),
+        _ if is_foreign && !(is_late && request.status.is_none()) => return Ok(()),
+        _ if before.phase == Some(RevertPhase::Running) => {
+            Phase::Failed("its Job was deleted".into())
+        }
         _ if is_late => {
-            let cause = request.status["message"]
-                .as_str()
+            let cause = before
+                .message
+                .as_deref()
                 .unwrap_or("no operator served its claim");
             Phase::Failed(format!(
                 "it could not start within {WAIT_SECONDS_MAX} s: {cause}"
@@ -135,14 +141,23 @@ async fn advance(cx: &Context, cached: &VolumeRevert) -> anyhow::Result<()> {
             started.unwrap_or_else(|error| Phase::Pending(format!("{error:#}")))
         }
     };
-    let (word, message) = match phase {
-        Phase::Pending(why) => ("Pending", why),
-        Phase::Running => ("Running", String::new()),
-        Phase::Succeeded => ("Succeeded", String::new()),
-        Phase::Failed(why) => ("Failed", why),
+    let (phase, reason, message) = match phase {
+        Phase::Pending(why) => (RevertPhase::Pending, "Pending", why),
+        Phase::Running => (RevertPhase::Running, "Running", String::new()),
+        Phase::Succeeded => (RevertPhase::Succeeded, "Succeeded", String::new()),
+        Phase::Failed(why) => (RevertPhase::Failed, "Failed", why),
     };
-    let condition = Condition::new("Complete", word == "Succeeded", word, &message);
-    let new = json!({ "phase": word, "message": message, "conditions": status::conditions(request.status(), &[condition]) });
+    let condition = Condition::new(
+        "Complete",
+        phase == RevertPhase::Succeeded,
+        reason,
+        &message,
+    );
+    let new = RevertStatus {
+        phase: Some(phase),
+        message: Some(message),
+        conditions: status::conditions(&before.conditions, &[condition]),
+    };
     status::write(&requests, &request, &new).await.map(drop)
 }
 
@@ -225,7 +240,7 @@ async fn arguments(
     request: &VolumeRevert,
     volume: VolumeId,
 ) -> anyhow::Result<Result<Vec<String>, Phase>> {
-    let (namespace, spec) = (request.namespace().unwrap_or_default(), request.spec());
+    let (namespace, spec) = (request.namespace().unwrap_or_default(), &request.spec);
     let handle = match &spec.volume_snapshot_name {
         Some(name) => snapshot_handle(cx, &namespace, name).await?,
         None => format!(
@@ -297,15 +312,14 @@ async fn snapshot_handle(cx: &Context, namespace: &str, name: &str) -> anyhow::R
     let snapshot = cx.api.within::<VolumeSnapshot>(namespace).get(name).await?;
     let snapshot = snapshot.with_context(|| format!("the VolumeSnapshot {name} does not exist"))?;
     let not_ready = || format!("the VolumeSnapshot {name} is not ready");
-    let content = snapshot.status()["boundVolumeSnapshotContentName"].as_str();
+    let status = snapshot.status();
+    let content = status.bound_volume_snapshot_content_name.as_deref();
     let content = content
-        .filter(|_| snapshot.status()["readyToUse"] == true)
+        .filter(|_| status.ready_to_use)
         .with_context(not_ready)?;
     let content = cx.api.all::<VolumeSnapshotContent>().get(content).await?;
-    let content =
-        content.filter(|content| content.spec()["volumeSnapshotRef"]["uid"] == uid_of(&snapshot));
-    let handle =
-        content.and_then(|content| Some(content.status()["snapshotHandle"].as_str()?.to_owned()));
+    let content = content.filter(|content| content.spec.volume_snapshot_ref.uid == snapshot.uid());
+    let handle = content.and_then(|content| content.status?.snapshot_handle);
     handle.with_context(not_ready)
 }
 

@@ -5,7 +5,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::resources::Custom;
+use crate::resources::{Custom, Spec, StoredCondition};
 
 /// A condition without its time.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -41,33 +41,27 @@ impl Condition {
     }
 }
 
-/// The condition of a type in a status, or `null`.
-pub fn find<'a>(status: &'a Value, type_: &str) -> &'a Value {
-    let mut all = status["conditions"].as_array().into_iter().flatten();
-    all.find(|condition| condition["type"] == type_)
-        .unwrap_or(&Value::Null)
+pub fn find<'a>(all: &'a [StoredCondition], type_: &str) -> Option<&'a StoredCondition> {
+    all.iter().find(|condition| condition.type_ == type_)
 }
 
-/// Conditions as JSON. Each keeps its time in `before` unless its truth has changed.
-pub fn conditions(before: &Value, all: &[Condition]) -> Value {
+/// Conditions for a status. Each keeps its time in `before` unless its truth has changed.
+pub fn conditions(before: &[StoredCondition], all: &[Condition]) -> Vec<StoredCondition> {
     let one = |condition: &Condition| {
         let status = match condition.holds {
             Some(true) => "True",
             Some(false) => "False",
             None => "Unknown",
         };
-        let old = find(before, condition.type_);
-        let time = match old["status"] == status {
-            true => old["lastTransitionTime"].clone(),
-            false => json!(Time(Timestamp::now())),
-        };
-        json!({
-            "type": condition.type_,
-            "status": status,
-            "reason": condition.reason,
-            "message": condition.message,
-            "lastTransitionTime": time,
-        })
+        let old = find(before, condition.type_).filter(|old| old.status == status);
+        let time = old.and_then(|old| old.last_transition_time.clone());
+        StoredCondition {
+            type_: condition.type_.to_owned(),
+            status: status.to_owned(),
+            reason: condition.reason.to_owned(),
+            message: condition.message.clone(),
+            last_transition_time: time.or_else(|| Some(Time(Timestamp::now()))),
+        }
     };
     all.iter().map(one).collect()
 }
@@ -84,12 +78,12 @@ pub fn difference(before: &Value, after: &Value) -> Option<Value> {
 }
 
 /// Writes the status subresource if it differs, and returns whether it did.
-pub async fn write<K: Custom>(
-    objects: &Objects<K>,
-    object: &K,
-    status: &Value,
+pub async fn write<S: Spec>(
+    objects: &Objects<Custom<S>>,
+    object: &Custom<S>,
+    status: &S::Status,
 ) -> anyhow::Result<bool> {
-    let Some(patch) = difference(object.status(), status) else {
+    let Some(patch) = difference(&json!(object.status), &json!(status)) else {
         return Ok(false);
     };
     objects
@@ -105,13 +99,14 @@ mod tests {
     #[test]
     fn an_unchanged_status_needs_no_patch() {
         let ready = [Condition::new("Ready", true, "Ready", "")];
-        let mut stored = json!({ "conditions": conditions(&Value::Null, &ready) });
-        stored["conditions"][0]["lastTransitionTime"] = json!("2020-01-01T00:00:00Z");
+        let mut stored = conditions(&[], &ready);
+        let long_ago = Some(Time(Timestamp::UNIX_EPOCH));
+        stored[0].last_transition_time = long_ago.clone();
         let again = json!({ "claim": null, "conditions": conditions(&stored, &ready) });
-        assert_eq!(difference(&stored, &again), None);
+        assert_eq!(difference(&json!({ "conditions": stored }), &again), None);
 
         let failed = conditions(&stored, &[Condition::new("Ready", false, "Failed", "")]);
-        assert_ne!(failed[0]["lastTransitionTime"], "2020-01-01T00:00:00Z");
+        assert_ne!(failed[0].last_transition_time, long_ago);
     }
 
     #[test]

@@ -14,15 +14,15 @@ use ashlar_kube::objects::{has_ended, name_of};
 use ashlar_kube::{Cache, delete_uid};
 use ashlar_platform::input::size;
 use ashlar_proto::ids::VolumeId;
-use ashlar_proto::rpc::metadata::{self as pb, VolumeStatus};
+use ashlar_proto::rpc::metadata as pb;
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, Pod, PodSpec};
 use kube::ResourceExt as _;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::SLOW;
 use crate::context::Context;
 use crate::members::survey::claim_reference;
-use crate::resources::{API_VERSION, StorageVolume, is_object_name};
+use crate::resources::{API_VERSION, ReplicaStatus, StorageVolume, VolumeStatus, is_object_name};
 use crate::rounds::{Errors, repeat};
 use crate::status::{self, Condition};
 
@@ -113,19 +113,24 @@ async fn publish(
             volume.health.clone().unwrap_or_default(),
         );
         // A new leader has its verdict within seconds.
-        if health.status() == VolumeStatus::Unknown {
+        if health.status() == pb::VolumeStatus::Unknown {
             continue;
         }
         let claim = bound_claim(&persistent, &volume.volume_id);
-        let status = json!({
-            "id": id,
-            "claim": claim.and_then(claim_text),
-            "pool": volume.pool,
-            "size": size::format(volume.size_bytes),
-            "replicaCount": volume.replicas,
-            "attachedTo": volume.publications.iter().map(|p| &p.node_name).collect::<Vec<_>>(),
-            "replicas": replicas(volume, &disks),
-        });
+        let status = VolumeStatus {
+            id: id.clone(),
+            claim: claim.and_then(claim_text),
+            pool: volume.pool.clone(),
+            size: size::format(volume.size_bytes),
+            replica_count: volume.replicas,
+            attached_to: volume
+                .publications
+                .iter()
+                .map(|p| p.node_name.clone())
+                .collect(),
+            replicas: replicas(volume, &disks),
+            ..VolumeStatus::default()
+        };
         errors.note(
             name,
             write(cx, name, resource, status, &health, claim).await,
@@ -143,7 +148,7 @@ async fn publish(
 }
 
 /// One entry per disk, with the worst state of its groups.
-fn replicas(volume: &pb::Volume, disks: &BTreeMap<&[u8], &pb::Disk>) -> Value {
+fn replicas(volume: &pb::Volume, disks: &BTreeMap<&[u8], &pb::Disk>) -> Vec<ReplicaStatus> {
     let mut worst = BTreeMap::new();
     for replica in volume.groups.iter().flat_map(|group| &group.replicas) {
         let state = worst
@@ -159,7 +164,11 @@ fn replicas(volume: &pb::Volume, disks: &BTreeMap<&[u8], &pb::Disk>) -> Value {
             pb::ReplicaState::Rebuilding => "Rebuilding",
             pb::ReplicaState::InSync => "InSync",
         };
-        Some(json!({ "node": disk.node_name, "path": disk.path, "state": state }))
+        Some(ReplicaStatus {
+            node: disk.node_name.clone(),
+            path: disk.path.clone(),
+            state: state.to_owned(),
+        })
     };
     worst.into_iter().filter_map(entry).collect()
 }
@@ -172,8 +181,8 @@ async fn disclaim(cx: &Context, resources: &[Arc<StorageVolume>]) -> anyhow::Res
         ..Default::default()
     };
     for resource in resources {
-        let (name, status) = (name_of(&**resource), resource.status.clone());
-        let id: Option<VolumeId> = status["id"].as_str().and_then(|id| id.parse().ok());
+        let (name, status) = (name_of(&**resource), resource.status().into_owned());
+        let id: Option<VolumeId> = status.id.parse().ok();
         let claim = id.and_then(|id| bound_claim(&persistent, &id.0));
         errors.note(
             name,
@@ -188,28 +197,28 @@ async fn write(
     cx: &Context,
     name: &str,
     resource: Option<&StorageVolume>,
-    mut status: Value,
+    mut status: VolumeStatus,
     health: &pb::VolumeHealth,
     claim: Option<&ObjectReference>,
 ) -> anyhow::Result<()> {
     let (word, holds, reason) = match health.status() {
-        VolumeStatus::Ok => ("ok", Some(true), "VolumeHealthy"),
-        VolumeStatus::Degraded => ("degraded", Some(false), "VolumeDegraded"),
-        VolumeStatus::Waiting => ("waiting", Some(false), "VolumeWaiting"),
-        VolumeStatus::Unavailable => ("unavailable", Some(false), "VolumeUnavailable"),
-        VolumeStatus::Unknown => ("unknown", None, "VolumeHealthUnknown"),
+        pb::VolumeStatus::Ok => ("ok", Some(true), "VolumeHealthy"),
+        pb::VolumeStatus::Degraded => ("degraded", Some(false), "VolumeDegraded"),
+        pb::VolumeStatus::Waiting => ("waiting", Some(false), "VolumeWaiting"),
+        pb::VolumeStatus::Unavailable => ("unavailable", Some(false), "VolumeUnavailable"),
+        pb::VolumeStatus::Unknown => ("unknown", None, "VolumeHealthUnknown"),
     };
-    let before = resource.map_or(&Value::Null, |resource| &resource.status);
+    let before = resource.map(StorageVolume::status).unwrap_or_default();
     let condition = Condition {
         type_: "Healthy",
         holds,
         reason,
         message: health.reason.clone(),
     };
-    status["health"] = json!(word);
-    status["conditions"] = status::conditions(before, &[condition]);
+    status.health = Some(word.to_owned());
+    status.conditions = status::conditions(&before.conditions, &[condition]);
     let resources = cx.api.own::<StorageVolume>();
-    match (resource, status::difference(before, &status)) {
+    match (resource, status::difference(&json!(before), &json!(status))) {
         (_, None) => return Ok(()),
         (Some(resource), Some(patch)) => {
             resources
@@ -223,9 +232,10 @@ async fn write(
         }
     };
     // A claim that is bound to a volume that is not healthy learns of it too.
-    let told = before["health"]
-        .as_str()
-        .filter(|_| before["claim"] == status["claim"]);
+    let told = before
+        .health
+        .as_deref()
+        .filter(|_| before.claim == status.claim);
     if let Some(claim) = claim.filter(|_| told.unwrap_or("ok") != word) {
         let (type_, note) = match holds {
             Some(true) => (

@@ -55,7 +55,7 @@ impl Sighting<'_> {
             || self.departure != Departure::None
             || self
                 .resource
-                .is_some_and(|resource| resource.status["inKubernetes"] == true)
+                .is_some_and(|resource| resource.status().in_kubernetes)
     }
 
     fn needs_guard(&self, cx: &Context) -> bool {

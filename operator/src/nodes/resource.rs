@@ -9,12 +9,14 @@ use ashlar_platform::os::random::request_id;
 use ashlar_proto::ids::DiskId;
 use ashlar_proto::rpc::metadata::set_service_request::Part;
 use ashlar_proto::rpc::{daemon, metadata as pb};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::Sighting;
 use super::conditions::{attachable, drain, serving};
 use crate::context::Context;
-use crate::resources::{API_VERSION, Custom as _, Scheduling, StorageNode, is_object_name};
+use crate::resources::{
+    API_VERSION, DiskStatus, NodeStatus, Scheduling, StorageNode, is_object_name,
+};
 use crate::status::{self, Condition};
 
 fn scheduling(service: pb::Service) -> Scheduling {
@@ -62,46 +64,34 @@ pub async fn publish(cx: &Context, seen: &Sighting<'_>) -> anyhow::Result<()> {
             .patch(&resource, json!({ "spec": { "scheduling": actual } }))
             .await?;
     }
-    let before = &resource.status;
+    let before = resource.status();
     let drain = drain(seen);
     let mut conditions: Vec<_> = [serving(seen), attachable(seen), drain.clone()]
         .into_iter()
         .flatten()
         .collect();
     conditions.push(Condition::applied(&applied));
-    let mut new = json!({
-        "observedGeneration": if applied.is_ok() { json!(resource.metadata.generation) } else { before["observedGeneration"].clone() },
-        "inKubernetes": seen.is_in_kubernetes(),
-        "conditions": status::conditions(before, &conditions),
-    });
-    for (key, value) in [
-        ("scheduling", json!(actual)),
-        (
-            "release",
-            json!(
-                seen.registered
-                    .map(|node| &node.release)
-                    .filter(|release| !release.is_empty())
-            ),
-        ),
-        ("diskCount", json!(seen.disks.len())),
-        (
-            "capacity",
-            json!(size::format(
-                seen.disks.iter().map(|disk| disk.capacity_bytes).sum()
-            )),
-        ),
-        ("disks", seen.disks.iter().map(|one| disk(one)).collect()),
-    ] {
-        new[key] = if seen.is_known {
-            value
-        } else {
-            before[key].clone()
-        };
+    let mut new = NodeStatus {
+        in_kubernetes: seen.is_in_kubernetes(),
+        conditions: status::conditions(&before.conditions, &conditions),
+        ..NodeStatus::clone(&before)
+    };
+    if applied.is_ok() {
+        new.observed_generation = resource.metadata.generation;
+    }
+    if seen.is_known {
+        let release = seen.registered.map(|node| node.release.clone());
+        let capacity = seen.disks.iter().map(|disk| disk.capacity_bytes).sum();
+        new.scheduling = actual.map(|actual| format!("{actual:?}"));
+        new.release = release.filter(|release| !release.is_empty());
+        new.disk_count = Some(seen.disks.len());
+        new.capacity = Some(size::format(capacity));
+        new.disks = Some(seen.disks.iter().map(|one| disk(one)).collect());
     }
     let waits = drain.filter(|drain| drain.reason == "Waiting");
-    let is_news =
-        |drain: &Condition| status::find(before, drain.type_)["message"] != drain.message.as_str();
+    let is_news = |drain: &Condition| {
+        status::find(&before.conditions, drain.type_).is_none_or(|old| old.message != drain.message)
+    };
     if status::write(&resources, &resource, &new).await?
         && let Some(waits) = waits.filter(is_news)
     {
@@ -117,7 +107,7 @@ pub async fn publish(cx: &Context, seen: &Sighting<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn disk(disk: &pb::Disk) -> Value {
+fn disk(disk: &pb::Disk) -> DiskStatus {
     let state = match disk {
         pb::Disk { alive: true, .. } => "Online",
         pb::Disk { failed: true, .. } => "Failed",
@@ -126,18 +116,20 @@ fn disk(disk: &pb::Disk) -> Value {
         } => "Unreachable",
         _ => "Offline",
     };
-    json!({
-        "id": DiskId::from_slice(&disk.disk_id).unwrap_or_default().to_string(),
-        "path": disk.path,
-        "capacity": size::format(disk.capacity_bytes),
-        "state": state,
-        "scheduling": scheduling(disk.service()),
-    })
+    DiskStatus {
+        id: DiskId::from_slice(&disk.disk_id)
+            .unwrap_or_default()
+            .to_string(),
+        path: disk.path.clone(),
+        capacity: size::format(disk.capacity_bytes),
+        state: state.to_owned(),
+        scheduling: format!("{:?}", scheduling(disk.service())),
+    }
 }
 
 /// Carries out an edited spec. Each step can be repeated.
 async fn apply(cx: &Context, seen: &Sighting<'_>, resource: &StorageNode) -> anyhow::Result<()> {
-    let spec = resource.spec();
+    let spec = &resource.spec;
     let node = match seen.registered {
         Some(node) => node,
         None if spec.scheduling.is_none() && spec.disks.is_empty() => return Ok(()),
