@@ -96,6 +96,11 @@ impl EngineCounters {
         }
     }
 
+    /// An activity counter that excludes scrubs.
+    pub fn used(&self) -> u64 {
+        self.reads + self.writes + self.trims + self.flushes + self.pull_blocks
+    }
+
     /// Counts a refusal.
     pub fn count_refusal(&mut self, status: Status) {
         match status {
