@@ -6,6 +6,7 @@
 //! - A change of meaning takes a new feature level.
 
 mod attachments;
+mod envelope;
 mod replicas;
 mod snapshots;
 mod volume;
@@ -277,7 +278,7 @@ pub enum Operation {
     SetTicketPolicy(TicketPolicy),
     /// Brings back a part of what metadata were (docs/internals/recovery.md, L2).
     /// With a `version` from 2^31, it is the envelope of a newer command instead.
-    Restore(RestoreStep),
+    Restore(#[serde(with = "envelope")] RestoreStep),
     /// Every member, daemon and volume client speaks a level: what is new in it may be used from now on.
     RaiseLevel {
         /// The level.

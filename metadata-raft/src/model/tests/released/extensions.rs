@@ -4,7 +4,9 @@ use ashlar_proto::limits::Limits;
 
 use super::histories::History;
 use crate::model::image::Record;
+use crate::model::recovery::RestoreStep;
 use crate::model::tests::*;
+use crate::raft::codec::{decode, encode};
 
 fn exclusive_restore() -> Operation {
     let limits = Limits {
@@ -59,6 +61,27 @@ fn an_action_without_a_released_form_is_applied_once_from_its_envelope() {
     assert_eq!(m.state.limits(VOLUME).read_iops, 7);
     assert_eq!(apply(&mut m.state, &command), Ok(first));
     assert_eq!(m.refused(exclusive_restore()), RefusalCode::AlreadyExists);
+}
+
+#[test]
+fn earlier_releases_decode_a_restore_but_no_envelope() {
+    let as_released = |operation: &Operation| {
+        let bytes = encode(operation).unwrap();
+        assert_eq!(decode::<Operation>(&bytes).unwrap(), *operation);
+        decode::<(u32, RestoreStep)>(&bytes)
+            .ok()
+            .map(|(_, step)| step)
+    };
+    assert_eq!(as_released(&exclusive_restore()), None);
+    for first in [false, true] {
+        let step = RestoreStep {
+            first,
+            version: IMAGE_VERSION,
+            records: vec![1, 255],
+            opening: None,
+        };
+        assert_eq!(as_released(&Operation::Restore(step.clone())), Some(step));
+    }
 }
 
 #[test]
