@@ -46,7 +46,7 @@ impl Kdf {
 /// Many pods may start at once on a node, and each derivation takes 64 MiB. The directory is that of
 /// cryptsetup's own locks.
 static QUEUE: LazyLock<KdfQueue> = LazyLock::new(|| KdfQueue::new("/run/cryptsetup".into()));
-/// Also waits for the unlocks of programs that do not use [`QUEUE`].
+/// Also waits for the unlocks of programs that do not use [`QUEUE`]. Its lock needs root, as does a mapper.
 const ONE_AT_A_TIME: &str = "--serialize-memory-hard-pbkdf";
 
 /// What it says with its exit code.
@@ -131,7 +131,6 @@ pub(super) async fn fits(device: &Path, slot: u32, key: &Secret) -> Result<bool>
         "open",
         "--test-passphrase",
         "--type=luks2",
-        ONE_AT_A_TIME,
         "--key-slot",
         &slot,
         "--key-file=-",

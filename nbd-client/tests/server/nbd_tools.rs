@@ -41,7 +41,8 @@ fn nbdinfo_sees_the_export_with_everything_it_can_do() {
         .permissions()
         .mode();
     assert_eq!(mode & 0o777, 0o600);
-    let info = run("nbdinfo", &["--json", &server.uri()]);
+    // Without file(1), its guess at the content is uninitialized memory.
+    let info = run("nbdinfo", &["--json", "--no-content", &server.uri()]);
     let info: serde_json::Value = serde_json::from_str(&info).unwrap();
     assert_eq!(info["protocol"], "newstyle-fixed");
     assert_eq!(info["structured"], true);
