@@ -141,7 +141,7 @@ fi
 quick=$(grep -v '^#' .config/quick-tests.filterset)
 case $suite in
 quick)
-    step tests nextest --filterset "$quick"
+    step tests nextest --profile quick --filterset "$quick"
     exit
     ;;
 system) selected="not ($quick)" ;;
