@@ -38,6 +38,8 @@ pub struct Kubernetes {
     /// Newest first, which is the order in which they are stopped.
     processes: Vec<Helper>,
     directory: PathBuf,
+    /// For `helm --set`.
+    values: String,
     address: SocketAddr,
     proxy: Proxy,
     client: reqwest::Client,
@@ -62,8 +64,17 @@ fn path(collection: &str) -> String {
         "clusterroles" | "clusterrolebindings" => ("apis/rbac.authorization.k8s.io/v1", false),
         "roles" | "rolebindings" => ("apis/rbac.authorization.k8s.io/v1", true),
         "endpointslices" => ("apis/discovery.k8s.io/v1", true),
-        "statefulsets" => ("apis/apps/v1", true),
+        "statefulsets" | "deployments" => ("apis/apps/v1", true),
         "jobs" => ("apis/batch/v1", true),
+        "poddisruptionbudgets" => ("apis/policy/v1", true),
+        "networkpolicies" => ("apis/networking.k8s.io/v1", true),
+        "priorityclasses" => ("apis/scheduling.k8s.io/v1", false),
+        "customresourcedefinitions" => ("apis/apiextensions.k8s.io/v1", false),
+        "volumesnapshots" => ("apis/snapshot.storage.k8s.io/v1", true),
+        "volumesnapshotcontents" => ("apis/snapshot.storage.k8s.io/v1", false),
+        "storagenodes" | "storagepools" | "storagevolumes" | "volumereverts" => {
+            ("apis/ashlar.io/v1alpha1", true)
+        }
         _ => ("api/v1", true),
     };
     match is_namespaced {
@@ -93,7 +104,6 @@ impl Kubernetes {
                 "tokens",
                 format!("{ADMIN_TOKEN},admin,admin,system:masters"),
             ),
-            ("namespace", NAMESPACE.to_owned()),
         ] {
             fs::write(directory.join(file), text).expect("a file");
         }
@@ -107,6 +117,7 @@ impl Kubernetes {
         let mut kubernetes = Self {
             processes: Vec::new(),
             directory: directory.to_owned(),
+            values: values.to_owned(),
             address,
             proxy: Proxy::start(&runtime, address),
             client: client.tls_certs_only([ca]).build().expect("a client"),
@@ -114,7 +125,8 @@ impl Kubernetes {
         };
         drop(free);
         kubernetes.start_api_server();
-        kubernetes.install_rbac(values);
+        kubernetes.create("namespaces", &json!({ "metadata": { "name": NAMESPACE } }));
+        kubernetes.install(&["serviceaccounts", "rbac"]);
         kubernetes
     }
 
@@ -151,32 +163,39 @@ impl Kubernetes {
         });
     }
 
-    fn install_rbac(&self, values: &str) {
-        self.create("namespaces", &json!({ "metadata": { "name": NAMESPACE } }));
+    /// Creates the objects of some of the chart's templates.
+    ///
+    /// # Panics
+    /// If that fails.
+    pub fn install(&self, templates: &[&str]) {
         let chart = concat!(env!("CARGO_MANIFEST_DIR"), "/../charts/ashlar");
-        let arguments = [
+        let common = [
             "template",
             "ashlar",
             chart,
             "--namespace",
             NAMESPACE,
             "--kube-version=1.34.0",
-            "--show-only=templates/serviceaccounts.yaml",
-            "--show-only=templates/rbac.yaml",
             "--set",
-            values,
+            &self.values,
         ];
+        let mut arguments = common.map(str::to_owned).to_vec();
+        arguments.extend(
+            templates
+                .iter()
+                .map(|name| format!("--show-only=templates/{name}.yaml")),
+        );
         for document in run_ok(&go_tool("helm"), &arguments).split("\n---\n") {
             let kind = document.lines().find_map(|l| l.strip_prefix("kind: "));
-            let collection = format!("{}s", kind.expect("a kind").to_lowercase());
+            let collection = match kind.expect("a kind") {
+                // Without its controller, a quota admits no pod.
+                "ResourceQuota" => continue,
+                "PriorityClass" => "priorityclasses".to_owned(),
+                "NetworkPolicy" => "networkpolicies".to_owned(),
+                kind => kind.to_lowercase() + "s",
+            };
             self.create_yaml(&collection, document);
         }
-        let path = path("serviceaccounts") + "/ashlar-csi-controller/token";
-        let body = json!({ "spec": {} }).to_string();
-        let token = self.request(Method::POST, &path, "application/json", body);
-        let token = token.expect("the controller's service account");
-        let token = token["status"]["token"].as_str().expect("a token");
-        fs::write(self.directory.join("token"), token).expect("a file");
     }
 
     /// Starts kube-scheduler, and kube-controller-manager with the controllers for StatefulSets,
@@ -188,6 +207,21 @@ impl Kubernetes {
     /// # Panics
     /// If they cannot be started.
     pub fn start_controllers(&mut self) {
+        self.start_controllers_with(&[]);
+    }
+
+    /// The same, with further controllers.
+    ///
+    /// # Panics
+    /// If they cannot be started.
+    pub fn start_controllers_with(&mut self, further: &[&str]) {
+        let usual = [
+            "statefulset",
+            "job",
+            "persistentvolume-binder",
+            "attachdetach",
+        ];
+        let controllers = [&usual, further].concat().join(",");
         let server = format!("https://{}", self.address);
         let cluster = json!({ "server": server, "certificate-authority": "ca.crt" });
         let config = json!({
@@ -206,7 +240,7 @@ impl Kubernetes {
             &format!(
                 "{common} --flex-volume-plugin-dir=flex --disable-attach-detach-reconcile-sync \
                  --pvclaimbinder-sync-period=1s \
-                 --controllers=statefulset,job,persistentvolume-binder,attachdetach"
+                 --controllers={controllers}"
             ),
         );
     }
@@ -226,9 +260,29 @@ impl Kubernetes {
 
     /// The arguments of `csi-driver` that connect it to this API server.
     pub fn arguments(&self) -> Vec<String> {
+        self.arguments_as("ashlar-csi-controller", None)
+    }
+
+    /// The same for any service account. Its first token is kept, and may be bound to a pod.
+    ///
+    /// # Panics
+    /// If the account or the pod does not exist.
+    pub fn arguments_as(&self, account: &str, pod: Option<&str>) -> Vec<String> {
+        let directory = self.directory.join(account);
+        if fs::create_dir(&directory).is_ok() {
+            let path = format!("{}/{account}/token", path("serviceaccounts"));
+            let pod = pod.map(|name| json!({ "apiVersion": "v1", "kind": "Pod", "name": name }));
+            let body = json!({ "spec": { "boundObjectRef": pod } }).to_string();
+            let token = self.request(Method::POST, &path, "application/json", body);
+            let token = token.expect("a service account");
+            let token = token["status"]["token"].as_str().expect("a token");
+            fs::write(directory.join("token"), token).expect("a file");
+            fs::write(directory.join("namespace"), NAMESPACE).expect("a file");
+            fs::copy(self.directory.join("ca.crt"), directory.join("ca.crt")).expect("a file");
+        }
         vec![
             format!("--kubernetes=https://{}", self.proxy.address()),
-            format!("--kubernetes-account={}", self.directory.display()),
+            format!("--kubernetes-account={}", directory.display()),
         ]
     }
 
@@ -260,9 +314,29 @@ impl Kubernetes {
     /// # Panics
     /// If it is refused.
     pub fn create(&self, collection: &str, object: &Value) {
+        self.try_create(collection, object)
+            .expect("an existing collection");
+    }
+
+    /// Creates an object and returns it, if its collection exists.
+    pub fn try_create(&self, collection: &str, object: &Value) -> Option<Value> {
         let (path, body) = (path(collection), object.to_string());
-        let created = self.request(Method::POST, &path, "application/json", body);
-        created.expect("an existing collection");
+        self.request(Method::POST, &path, "application/json", body)
+    }
+
+    /// Evicts a pod, as a drain does. Returns whether its disruption budget allowed that.
+    ///
+    /// # Panics
+    /// If it fails otherwise.
+    pub fn evict(&self, pod: &str) -> bool {
+        let path = format!("{}/{pod}/eviction", path("pods"));
+        let body =
+            json!({ "apiVersion": "policy/v1", "kind": "Eviction", "metadata": { "name": pod } });
+        match self.send(Method::POST, &path, "application/json", body.to_string()) {
+            Ok((200..300, _)) => true,
+            Ok((429, _)) => false,
+            other => panic!("POST {path}: {other:?}"),
+        }
     }
 
     /// Creates an object from its YAML text.
@@ -289,8 +363,12 @@ impl Kubernetes {
 
     /// The response; `None` for 404.
     fn request(&self, method: Method, path: &str, kind: &str, body: String) -> Option<Value> {
-        let response = self.send(method.clone(), path, kind, body);
-        match response.expect("a response") {
+        // The API server responds with 429 while it fills the cache of a new CRD.
+        let response = wait_until(path, LIMIT, || {
+            let response = self.send(method.clone(), path, kind, body.clone());
+            Some(response.expect("a response")).filter(|(code, _)| *code != 429)
+        });
+        match response {
             (200..300, text) => Some(serde_json::from_str(&text).expect("JSON")),
             (404, _) => None,
             (code, text) => panic!("{method} {path}: {code} {text}"),

@@ -27,6 +27,7 @@ mod kernel;
 mod mirror;
 mod monitoring;
 mod operations;
+mod operator;
 mod repair;
 mod rwx;
 mod security;

@@ -1,0 +1,124 @@
+//! The controllers for disk files, certificates, the Helm release and tunnels, and the metrics of all.
+
+use ashlar_tests::e2e::exposition::scrape_at;
+use ashlar_tests::e2e::{Helper, run_ok};
+use serde_json::json;
+
+use super::world::{World, command};
+
+const FAILURES: &str = "ashlar_operator_failures_total";
+const AGE: &str = "ashlar_operator_success_age_seconds";
+
+pub fn a_node_without_disks_gets_a_file(world: &World) {
+    let node = world.object("storagenodes", "node-3", |node| {
+        node["status"]["diskCount"] == 1
+    });
+    let disk = node["status"]["disks"][0]["id"].as_str().unwrap();
+    world.cluster.ok(&["disk", "remove", disk]);
+    world.object("storagenodes", "node-3", |node| {
+        let disk = &node["status"]["disks"][0];
+        disk["path"] == world.config["hostDisk"]["path"] && disk["state"] == "Online"
+    });
+}
+
+pub fn a_pod_gets_its_nodes_certificate(world: &World) {
+    let spec = json!({
+        "nodeName": "node-2",
+        "serviceAccountName": "ashlar-storage",
+        "containers": [{ "name": "daemon", "image": "unused" }],
+    });
+    world.api.create(
+        "pods",
+        &json!({ "metadata": { "name": "storage" }, "spec": spec }),
+    );
+    let directory = world.cluster.scratch("certificate");
+    std::fs::create_dir(&directory).unwrap();
+    let signer = world.config["nodeCertificates"]["signerName"]
+        .as_str()
+        .unwrap();
+    let agent = command(
+        &world.api,
+        &world.cluster,
+        "ashlar-storage",
+        Some("storage"),
+    )
+    .args([
+        "certificate",
+        "--once",
+        "--node=node-2",
+        "--signer",
+        signer,
+        "--directory",
+    ])
+    .arg(&directory)
+    .spawn();
+    let mut agent = Helper(agent.unwrap());
+    assert!(
+        world
+            .wait("a certificate", || agent.0.try_wait().unwrap())
+            .success()
+    );
+    let [ca, own] = [world.cluster.scratch("ca.crt"), directory.join("tls.crt")]
+        .map(|path| path.display().to_string());
+    run_ok("openssl", &["verify", "-CAfile", &ca, &own]);
+    assert!(run_ok("openssl", &["x509", "-text", "-in", &own]).contains("node-2"));
+}
+
+pub fn a_refused_uninstall_is_undone(world: &World) {
+    let script = r#"echo '{"info":{"status":"uninstalling"}}' | gzip | base64 --wrap=0"#;
+    let labels = json!({ "owner": "helm", "name": "ashlar", "status": "uninstalling" });
+    let secret = json!({
+        "metadata": { "name": "release", "labels": labels },
+        "stringData": { "release": run_ok("sh", &["-c", script]) },
+    });
+    world.api.create("secrets", &secret);
+    let failing = json!({ "name": "hook", "image": "unused", "args": ["volume", "show", "none"] });
+    let pod = json!({ "restartPolicy": "Never", "containers": [failing] });
+    let hook = json!({
+        "metadata": { "name": "ashlar-pre-delete" },
+        "spec": { "backoffLimit": 0, "template": { "spec": pod } },
+    });
+    world.api.create("jobs", &hook);
+    world.object("secrets", "release", |secret| {
+        secret["metadata"]["labels"]["status"] == "deployed"
+    });
+}
+
+/// The NetworkPolicy of `tunnels` has been missing since the start.
+pub fn a_failing_controller_shows_in_metrics(world: &World) {
+    let of = |name, controller| {
+        scrape_at(&world.metrics)
+            .value(name, &[("controller", controller)])
+            .unwrap()
+    };
+    // Its rounds are 5 s apart.
+    world.wait("three failures", || {
+        (of(FAILURES, "tunnels") >= 3.0).then_some(())
+    });
+    assert!(of(AGE, "tunnels") >= 10.0);
+    assert!(
+        world
+            .log()
+            .contains("the NetworkPolicy ashlar-tunnels does not exist")
+    );
+    scrape_at(&world.metrics)
+        .check_documented("operator")
+        .unwrap();
+
+    world.api.install(&["networkpolicies-overlay"]);
+    let address = json!({ "projectcalico.org/IPv4VXLANTunnelAddr": "198.51.100.1" });
+    world.api.patch(
+        "nodes",
+        "node-1",
+        &json!({ "metadata": { "annotations": address } }),
+    );
+    world.object("networkpolicies", "ashlar-tunnels", |policy| {
+        policy["spec"]["ingress"][0]["from"]
+            == json!([{ "ipBlock": { "cidr": "198.51.100.1/32" } }])
+    });
+    let all =
+        "certificates crds disk-files members nodes pods pools release reverts tunnels volumes";
+    for controller in all.split(' ') {
+        world.wait(controller, || (of(AGE, controller) < 10.0).then_some(()));
+    }
+}
