@@ -52,7 +52,7 @@ demo: ## Run fio on a replicated volume while killing a daemon and the metadata 
 check: ## Check formatting, lints, types, workflows and the licences of dependencies
 	@.ci/lint.sh
 
-check-api: ## Check the client library's Rust API against the previous release
+check-api: ## Check every library's Rust API against the previous release
 	@.ci/check-api.sh
 
 audit: ## Check the dependencies against the RustSec database; needs the internet
@@ -105,11 +105,11 @@ bench-setup: build
 	@.ci/install-ceph.sh $(TARGET)/ceph
 	@.ci/build-old-release.sh $(TARGET)/baseline release
 
-bench-counts: build ## Count the instructions per request, against the previous release; needs micromamba
+bench-counts: build ## Count the instructions per request, against release 0.2.0; needs micromamba
 	@.ci/install-tools.sh
 	@.ci/install-conda.sh $(TARGET)/valgrind valgrind=3.27
-	@.ci/build-old-release.sh $(TARGET)/baseline release
-	@$(BIN)/ashlar-bench counts --baseline $(TARGET)/baseline --valgrind $(TARGET)/valgrind/bin
+	@.ci/build-old-release.sh $(TARGET)/counts-baseline release cb8b4488
+	@$(BIN)/ashlar-bench counts --baseline $(TARGET)/counts-baseline --valgrind $(TARGET)/valgrind/bin
 
 bench-csi: build ## Benchmark the CSI driver with 1,000 volumes
 	@$(BIN)/ashlar-bench csi

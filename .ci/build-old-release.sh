@@ -1,10 +1,10 @@
 #!/bin/sh
 # Builds the binaries of an earlier release. Quick when they exist.
-# Usage: .ci/build-old-release.sh DIRECTORY [debug|release]
+# Usage: .ci/build-old-release.sh DIRECTORY [debug|release [COMMIT]]
 #   debug: the first release, unoptimized, for the upgrade test
-#   release: the previous release, with its own profile, for benchmarks
+#   release: the previous release or COMMIT, with its own profile, for benchmarks and the upgrade test
 set -eu
-destination=$(realpath -m "${1:?usage: build-old-release.sh DIRECTORY [debug|release]}")
+destination=$(realpath -m "${1:?usage: build-old-release.sh DIRECTORY [debug|release [COMMIT]]}")
 cd "$(dirname "$0")/.."
 profile=${2:-debug}
 case $profile in
@@ -15,7 +15,7 @@ debug)
     set --
     ;;
 release)
-    commit=cb8b4488
+    commit=${3:-6a73cdcb}
     stamp=$commit-release
     set -- --release
     ;;

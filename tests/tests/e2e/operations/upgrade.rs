@@ -1,7 +1,8 @@
 //! A rolling upgrade under I/O. Rollback works until the feature level rises, and is refused after.
 //!
-//! `make test-long` starts from the binaries of release 0.1.0, in `ASHLAR_OLD_PROGRAMS`. Without
-//! them, the old release is this build limited to feature level 1, which debug builds allow.
+//! `make test-long` starts from release 0.1.0, in `ASHLAR_OLD_PROGRAMS`, and from the previous one, in
+//! `ASHLAR_PREVIOUS_PROGRAMS`. Without the former, the first release is this build limited to feature
+//! level 1, which debug builds allow.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use std::path::PathBuf;
@@ -21,17 +22,28 @@ const BLOCKS: u64 = 512;
 /// They go back to the older release, and forth again: the others may be newer by then.
 const GO_BACK: [&str; 2] = ["metadata-3", "daemon-2"];
 
-fn old_binaries() -> Option<PathBuf> {
-    std::env::var_os("ASHLAR_OLD_PROGRAMS").map(PathBuf::from)
+/// An earlier release.
+struct Release {
+    binaries: Option<PathBuf>,
+    /// The highest feature level that it supports.
+    level: u64,
 }
 
-/// The highest feature level that the old release supports.
-fn old_level() -> u64 {
-    if old_binaries().is_some() { 2 } else { 1 }
+impl Release {
+    fn first() -> Self {
+        let binaries = std::env::var_os("ASHLAR_OLD_PROGRAMS").map(PathBuf::from);
+        let level = if binaries.is_some() { 2 } else { 1 };
+        Self { binaries, level }
+    }
+
+    fn previous() -> Option<Self> {
+        let binaries = Some(std::env::var_os("ASHLAR_PREVIOUS_PROGRAMS")?.into());
+        Some(Self { binaries, level: 5 })
+    }
 }
 
-fn older_program(cluster: &Cluster, name: &str) -> Command {
-    if let Some(directory) = old_binaries() {
+fn older_program(old: &Release, cluster: &Cluster, name: &str) -> Command {
+    if let Some(directory) = &old.binaries {
         return cluster.command(&directory.join(name));
     }
     let mut command = cluster.command(&binary(name));
@@ -40,8 +52,8 @@ fn older_program(cluster: &Cluster, name: &str) -> Command {
 }
 
 /// Its `ashlar`, which starts the programs beside it.
-fn older(cluster: &Cluster) -> Command {
-    let mut command = older_program(cluster, "ashlar");
+fn older(old: &Release, cluster: &Cluster) -> Command {
+    let mut command = older_program(old, cluster, "ashlar");
     command
         .arg("--dir")
         .arg(cluster.dir())
@@ -49,17 +61,17 @@ fn older(cluster: &Cluster) -> Command {
     command
 }
 
-fn start_older(cluster: &Cluster, process: &str) {
-    let mut start = older(cluster);
+fn start_older(old: &Release, cluster: &Cluster, process: &str) {
+    let mut start = older(old, cluster);
     let started = start.args(["dev", "start", process]).status().unwrap();
     assert!(started.success(), "{process}");
 }
 
 /// A process of the other release takes the place of one, under I/O.
-fn replace(cluster: &Cluster, writer: &Writer, process: &str, by_older: bool) {
+fn replace(cluster: &Cluster, writer: &Writer, process: &str, by: Option<&Release>) {
     cluster.ok(&["dev", "kill", process]);
-    if by_older {
-        start_older(cluster, process);
+    if let Some(old) = by {
+        start_older(old, cluster, process);
     } else {
         cluster.ok(&["dev", "start", process]);
     }
@@ -148,7 +160,7 @@ fn write_on(
 }
 
 /// A cluster of the old release, with a volume `v`.
-fn older_cluster() -> Cluster {
+fn older_cluster(old: &Release) -> Cluster {
     let cluster = Cluster::up(ClusterSpec::default());
     for process in processes() {
         cluster.ok(&["dev", "kill", &process]);
@@ -161,14 +173,14 @@ fn older_cluster() -> Cluster {
         std::fs::remove_file(disk.unwrap().path()).unwrap();
     }
     assert!(
-        older(&cluster)
+        older(old, &cluster)
             .args(["dev", "up"])
             .status()
             .unwrap()
             .success()
     );
     wait_until("the old feature level", LIMIT, || {
-        (level(&cluster) == old_level()).then_some(())
+        (level(&cluster) == old.level).then_some(())
     });
     cluster.volume("v", "64MiB", 3);
     cluster
@@ -176,14 +188,15 @@ fn older_cluster() -> Cluster {
 
 #[test]
 fn the_old_release_shares_its_repository_until_the_owner_upgrades_it() {
-    if old_binaries().is_none() {
+    let old = &Release::first();
+    if old.binaries.is_none() {
         return skipped("needs ASHLAR_OLD_PROGRAMS");
     }
-    let cluster = older_cluster();
+    let cluster = older_cluster(old);
     let url = format!("file://{}", cluster.scratch("repository").display());
     let backup = |is_old: bool, line: &str| {
         let mut command = match is_old {
-            true => older_program(&cluster, "ashlar"),
+            true => older_program(old, &cluster, "ashlar"),
             false => cluster.command(&binary("ashlar")),
         };
         command.args(["-o", "json", "--metadata", &cluster.metadata(), "backup"]);
@@ -241,20 +254,32 @@ fn the_old_release_shares_its_repository_until_the_owner_upgrades_it() {
 
 #[test]
 fn every_process_is_replaced_under_io_and_then_nothing_goes_back() {
-    let cluster = older_cluster();
+    upgrade_under_io(&Release::first());
+}
+
+#[test]
+fn the_previous_release_is_upgraded_under_io() {
+    match Release::previous() {
+        Some(old) => upgrade_under_io(&old),
+        None => skipped("needs ASHLAR_PREVIOUS_PROGRAMS"),
+    }
+}
+
+fn upgrade_under_io(old: &Release) {
+    let cluster = older_cluster(old);
     // It stays behind until all the others are new.
-    let export = Export::start_by(&cluster, "v", older_program(&cluster, "nbd-client"));
+    let export = Export::start_by(&cluster, "v", older_program(old, &cluster, "nbd-client"));
     let writer = Writer::start(&export, vec![0; BLOCKS as usize]);
 
     for (n, process) in processes().into_iter().enumerate() {
-        replace(&cluster, &writer, &process, false);
+        replace(&cluster, &writer, &process, None);
         if GO_BACK.contains(&process.as_str()) {
-            replace(&cluster, &writer, &process, true);
-            replace(&cluster, &writer, &process, false);
+            replace(&cluster, &writer, &process, Some(old));
+            replace(&cluster, &writer, &process, None);
         }
         if n < 5 {
             // Old and new work together, and what only the new know is not used.
-            assert_eq!(level(&cluster), old_level(), "after {process}");
+            assert_eq!(level(&cluster), old.level, "after {process}");
             cluster.ok(&["snapshot", "create", "v", "--name", &format!("s{n}")]);
             let early = cluster.ashlar(&["metadata", "recover", "--from-disks", "--yes"]);
             assert!(early.status.success(), "there is nothing to recover");
@@ -268,7 +293,7 @@ fn every_process_is_replaced_under_io_and_then_nothing_goes_back() {
         logs.any(|log| log.contains("waits for a volume client of an older release"))
             .then_some(())
     });
-    assert_eq!(level(&cluster), old_level());
+    assert_eq!(level(&cluster), old.level);
     let last = writer.stop();
     assert!(export.stop().success());
     let export = Export::start(&cluster, "v");
@@ -294,7 +319,7 @@ fn every_process_is_replaced_under_io_and_then_nothing_goes_back() {
             text.starts_with(&format!("{LEVEL} ")).then_some(())
         });
         cluster.ok(&["dev", "kill", process]);
-        start_older(&cluster, process);
+        start_older(old, &cluster, process);
         wait_until("the older release to refuse", LIMIT, || {
             let log = cluster.dir().join(format!("logs/{process}.log"));
             let log = std::fs::read_to_string(log).unwrap();
