@@ -29,7 +29,7 @@ if ! git cat-file -e "$commit^{commit}"; then
 fi
 source=$(mktemp -d)
 trap 'rm -rf "$source"' EXIT
-git archive $commit | tar -x -C "$source"
+git archive "$commit" | tar -x -C "$source"
 CARGO_INCREMENTAL=0 cargo build "$@" --locked --manifest-path "$source/Cargo.toml" --target-dir "$source/target" \
     -p ashlar-cli -p metadata-raft -p nbd-client -p storage-daemon
 mkdir -p "$destination"
