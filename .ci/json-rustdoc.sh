@@ -1,0 +1,5 @@
+#!/bin/sh
+# rustdoc with the JSON output that cargo-semver-checks reads. Only rustdoc sees RUSTC_BOOTSTRAP, which
+# would otherwise rebuild the dependencies.
+RUSTC_BOOTSTRAP=1 exec rustdoc "$@" -Zunstable-options --output-format=json --document-private-items \
+    --document-hidden-items --cap-lints=allow
