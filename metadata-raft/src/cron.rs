@@ -5,6 +5,7 @@ use croner::parser::{CronParser, Seconds, Year};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
 
+use crate::model::Feature;
 use crate::model::validate::TEXT_BYTES_MAX;
 
 /// The due times of a schedule.
@@ -48,8 +49,16 @@ impl Times {
     }
 
     /// Whether it has a time zone or a step without a range (`0/6`).
-    pub fn is_extended(&self) -> bool {
+    pub(crate) fn is_extended(&self) -> bool {
         self.is_extended
+    }
+
+    /// The feature level that the expression needs.
+    pub fn level(&self) -> u32 {
+        match self.is_extended {
+            true => Feature::CronExtensions.level(),
+            false => ashlar_platform::level::FIRST,
+        }
     }
 
     /// The first due time after a time.
