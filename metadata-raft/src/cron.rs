@@ -149,17 +149,13 @@ mod tests {
 
     #[test]
     fn only_new_syntax_needs_a_feature_level() {
-        for (text, is_extended) in [
-            ("*/5 0-23/6 * * MON", false),
-            ("@daily", false),
-            ("0 0/6 * * *", true),
-            ("TZ=UTC 0 3 * * *", true),
+        for (text, level) in [
+            ("*/5 0-23/6 * * MON", 1),
+            ("@daily", 1),
+            ("0 0/6 * * *", 4),
+            ("TZ=UTC 0 3 * * *", 4),
         ] {
-            assert_eq!(
-                Times::parse(text).unwrap().is_extended(),
-                is_extended,
-                "{text}"
-            );
+            assert_eq!(Times::parse(text).unwrap().level(), level, "{text}");
         }
     }
 
