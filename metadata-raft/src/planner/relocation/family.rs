@@ -40,8 +40,8 @@ struct Progress {
     is_overdue: bool,
 }
 
-/// The replicas that clones can link to only later: new ones that can be rebuilt, and those on a
-/// drained node, which either returns or is replaced.
+/// The replicas that clones can link to only later: new ones that can be rebuilt or whose disk is
+/// offline, and those on a drained node. Such a disk or node either returns or is replaced.
 fn incoming<'a>(
     state: &'a State,
     view: &'a dyn DiskView,
@@ -50,7 +50,8 @@ fn incoming<'a>(
     let has_sources = volume.groups.iter().all(|g| rebuild::sources(g, view) > 0);
     let replicas = volume.groups.iter().flatten();
     replicas.filter(move |r| {
-        let is_rebuilt = r.is_new() && rebuild::can_begin(state, view, r);
+        let is_offline = !view.alive(r.disk) && !view.is_gone(r.disk);
+        let is_rebuilt = r.is_new() && (is_offline || rebuild::can_begin(state, view, r));
         let is_drained = matches!(
             state.disk_departure(r.disk),
             Some(Departure::Approved | Departure::Deleted)

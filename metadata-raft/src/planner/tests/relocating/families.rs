@@ -19,6 +19,8 @@ struct Family {
     now: Instant,
     /// A volume that must not change.
     kept: Option<VolumeId>,
+    /// A dead disk whose replacement time has not passed.
+    offline: Option<DiskId>,
 }
 
 impl Family {
@@ -38,6 +40,7 @@ impl Family {
             parents: Parents::default(),
             now: Instant::now(),
             kept: None,
+            offline: None,
         }
     }
 
@@ -45,11 +48,11 @@ impl Family {
     fn round(&mut self) -> Vec<(VolumeId, u8)> {
         let (state, view) = (&self.state, &self.view);
         self.parents.update(state, view, self.now);
-        let (caps, lost) = (Default::default(), |disk| view.dead.contains(&disk));
+        let lost = |disk| view.dead.contains(&disk) && self.offline != Some(disk);
         let plan = relocation::plan_families(
             state,
             view,
-            caps,
+            Default::default(),
             lost,
             |id| self.kept == Some(id),
             None,
@@ -105,6 +108,25 @@ fn a_clone_gets_a_full_copy_if_the_rebuild_of_its_parent_stalls() {
     f.now += Duration::from_secs(180);
     assert_eq!(f.round(), [(CLONE, 5)]);
     assert!(!f.inherits_on(5));
+}
+
+#[test]
+fn a_clone_waits_for_a_parent_whose_target_reboots_but_not_for_ever() {
+    for returns in [true, false] {
+        let mut f = Family::new(5);
+        f.view.dead.insert(disk_id(1, 1));
+        assert_eq!(f.round(), [(VOLUME, 4)]);
+        f.offline = Some(disk_id(4, 1));
+        f.view.dead.insert(disk_id(4, 1));
+        assert_eq!(f.round(), []);
+        f.now += Duration::from_secs(180);
+        if returns {
+            f.view.dead.remove(&disk_id(4, 1));
+            change(&mut f.state, VOLUME, 4, ReplicaState::InSync, 1);
+        }
+        assert_eq!(f.round(), [(CLONE, if returns { 4 } else { 5 })]);
+        assert_eq!(f.inherits_on(4), returns);
+    }
 }
 
 #[test]
