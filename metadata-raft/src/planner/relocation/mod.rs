@@ -123,7 +123,7 @@ pub struct MovePlan {
     pub under_way: usize,
     /// For volumes that have arrived in another pool.
     pub arrived: Vec<Operation>,
-    /// Commands that start or cancel the move of some of a disk's groups.
+    /// Commands that start the move of some of a disk's groups, or cancel a move.
     pub spread: Vec<Operation>,
 }
 
@@ -356,6 +356,37 @@ impl Round<'_> {
         });
     }
 
+    /// Cancels the move of a replica that may stay where it is, if its target has become too full.
+    /// The partial copy would otherwise keep that disk full. Returns whether it did.
+    fn cancel(&mut self, volume: &Volume, from: DiskId) -> bool {
+        let (state, view) = (self.state, self.view);
+        let may_stay = view.alive(from)
+            && !view.must_evacuate(from)
+            && !matches!(state.disk_service(from), Service::Draining { .. })
+            && state.disk_departure(from).is_none()
+            && state.migration(volume.id).is_none();
+        if !may_stay || !state.supports(Feature::Splits) {
+            return false;
+        }
+        let target = volume.all_replicas().find(|(g, target)| {
+            let source = state.cancellable(volume.id, &volume.groups[*g], target.disk);
+            source.is_some_and(|r| r.disk == from) && rebuild::is_stranded(state, view, target)
+        });
+        let Some(to) = target.map(|(_, target)| target.disk) else {
+            return false;
+        };
+        // The command cancels every move to that disk.
+        let mut leaving = volume
+            .all_replicas()
+            .filter(|(_, r)| r.leaving_for == Some(to));
+        let is_optional = leaving.all(|(_, r)| r.disk == from && r.state == ReplicaState::InSync);
+        if is_optional {
+            let volume = volume.id;
+            self.plan.spread.push(Operation::CancelMove { volume, to });
+        }
+        is_optional
+    }
+
     fn is_away(&self, disk: DiskId) -> bool {
         !self.view.alive(disk) && !self.view.is_gone(disk)
     }
@@ -423,6 +454,8 @@ impl Round<'_> {
                 Place::Nowhere(_) if reason == Reason::Stranded && self.is_away(one.disk) => {
                     self.handled.remove(&(one.volume, one.disk));
                 }
+                Place::Nowhere(_)
+                    if reason == Reason::Stranded && self.cancel(volume, one.disk) => {}
                 Place::Nowhere(refusal) => self.plan.unplaced.push(Unplaced {
                     volume: one.volume,
                     disk: one.disk,

@@ -165,7 +165,10 @@ impl Round {
             {
                 continue;
             }
-            tracing::info!(?operation, "spreading a volume's replica groups");
+            tracing::info!(
+                ?operation,
+                "spreading a volume's replica groups, or cancelling a move"
+            );
             let request = RequestKey::generate();
             match cx.consensus.propose(Command { request, operation }).await {
                 Ok(_) => {}

@@ -569,6 +569,31 @@ fn a_replica_that_was_never_whole_leaves_a_disk_that_became_too_full() {
 }
 
 #[test]
+fn an_optional_move_that_fills_its_only_target_is_cancelled() {
+    let (from, to) = (disk_id(1, 1), disk_id(4, 1));
+    let (mut state, _) = clones::used(4, 60 * GIB);
+    raise_to_seventh_level(&mut state);
+    let volume = VOLUME;
+    let before = state.volume(volume).unwrap().groups.clone();
+    run(&mut state, Operation::MoveReplica { volume, from, to });
+    let mut view = Fake::default();
+    assert_eq!(heal(&state, &view, |_| false).spread, []);
+    view.used.insert(to, 96 * GIB);
+    view.dead.insert(from);
+    assert_eq!(
+        heal(&state, &view, |_| false).spread,
+        [],
+        "it may be needed"
+    );
+    view.dead.clear();
+    let plan = heal(&state, &view, |_| false);
+    assert_eq!(plan.spread, [Operation::CancelMove { volume, to }]);
+    assert_eq!(plan.unplaced, []);
+    run(&mut state, plan.spread[0].clone());
+    assert_eq!(state.volume(volume).unwrap().groups, before);
+}
+
+#[test]
 fn what_a_disk_that_is_gone_never_had_gets_another_disk_at_once() {
     let [old, second, third] = [1, 2, 3].map(|n| disk_id(n, 1));
     let look = |state: &State, view: &Fake| moved(&heal(state, view, |_| false));
