@@ -8,6 +8,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use ashlar_platform::buffer::AlignedBuffer;
 use ashlar_platform::clock;
 use ashlar_platform::disk::{Backing, DiskFile, DiskOpenError, OpenOptions, disable_copy_on_write};
 use ashlar_proto::disk_secret::{DiskSecret, SECRET_LEN};
@@ -15,7 +16,7 @@ use ashlar_proto::ids::{ClusterId, DiskId, Incarnation};
 use bytes::Bytes;
 
 use crate::error::DiskError;
-use crate::format::{FormatError, SECRET_OFFSETS, SUPERBLOCK_OFFSETS, Superblock};
+use crate::format::{FormatError, Geometry, SECRET_OFFSETS, SUPERBLOCK_OFFSETS, Superblock};
 use crate::store::{FormatOptions, LOG_BYTES_IN_USE_MIN, Store};
 
 /// Bytes at the start and at the end that must be zero in a blank disk: file systems, partition tables
@@ -220,6 +221,9 @@ pub fn format(path: &Path, request: &FormatRequest) -> Result<Superblock, DiskEr
         source,
     })?;
     erase_if_copy_on_write(&disk).map_err(io(&disk, "allocate space"))?;
+    if let Ok(geometry) = Geometry::plan(disk.size(), request.log_bytes, request.replica_slots) {
+        zero_wal(&disk, &geometry).map_err(io(&disk, "write"))?;
+    }
     // The superblocks come last.
     let secret = Bytes::from(block_of(&secret.0));
     let secrets = SECRET_OFFSETS.map(|offset| (offset, secret.clone()));
@@ -233,6 +237,20 @@ pub fn format(path: &Path, request: &FormatRequest) -> Result<Superblock, DiskEr
             path: path.to_owned(),
         }),
     }
+}
+
+/// Writes the WAL of a preallocated file. The first write to an extent changes the host's metadata,
+/// so each commit would otherwise also commit the host's journal.
+fn zero_wal(disk: &DiskFile, geometry: &Geometry) -> std::io::Result<()> {
+    if disk.is_block_device() || disk.is_sparse()? {
+        return Ok(());
+    }
+    let zeroes = AlignedBuffer::zeroed(4 << 20);
+    for at in (0..geometry.log_bytes).step_by(zeroes.len()) {
+        let length = (geometry.log_bytes - at).min(zeroes.len() as u64);
+        disk.write_at(geometry.log_offset + at, &zeroes[..length as usize])?;
+    }
+    Ok(())
 }
 
 /// Turns copy-on-write off for a file that another tool created. btrfs allows that only while the
@@ -322,6 +340,17 @@ mod tests {
             size_bytes: Some(SIZE),
             ..FormatRequest::default()
         }
+    }
+
+    /// Unwritten extents count as holes.
+    #[test]
+    fn the_wal_of_a_preallocated_file_is_written() {
+        let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
+        let path = dir.path().join("disk");
+        let geometry = format(&path, &request()).unwrap().geometry;
+        let file = std::fs::File::open(path).unwrap();
+        let hole = rustix::fs::seek(file, rustix::fs::SeekFrom::Hole(geometry.log_offset));
+        assert!(hole.unwrap() >= geometry.log_offset + geometry.log_bytes);
     }
 
     #[test]
