@@ -159,6 +159,7 @@ impl Peer {
         // Either request may have been lost.
         (self.configuring, self.corruption_accepted) = (Epoch(0), Epoch(0));
         self.lease_until = Time(0);
+        self.read_latency.on_closed();
         self.connection.on_closed(now)
     }
 

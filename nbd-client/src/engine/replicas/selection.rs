@@ -1,10 +1,11 @@
-//! Read selection: the nearest in-sync replica, unless it is much slower than another.
+//! Read selection: the nearest in-sync replica, unless it is saturated or much slower than another.
 //!
 //! Invariants:
 //! - The choice affects only performance. Every readable replica returns the same blocks (R6).
 //! - The same node comes first, then the same zone. The chunk breaks ties, to spread the load.
 //! - A replica is slow if its reads take more than [`QUICK`] and over [`SLOW_FACTOR`] times as long
 //!   as another's. Until it recovers it gets only latency probes, for at most 5% of the time.
+//! - Reads spill over from a saturated replica, but not into another zone (Q8).
 //! - A rebuild avoids the replica on this node, which serves the client's reads. Volume and group
 //!   break ties, so that all remaining disks share the rebuild of a lost one.
 
@@ -40,13 +41,37 @@ pub fn read_source(
 ) -> Option<PeerId> {
     let readable = readable(replicas, now, g, skip);
     let mut source = nearest(replicas, readable, chunk)?;
-    if !replicas.peer(source).read_latency.is_quick() {
+    if let Some(peer) = spill_over(replicas, now, readable, source) {
+        source = peer;
+    } else if !replicas.peer(source).read_latency.is_quick() {
         let due = replicas.filter(readable, |p| p.read_latency.is_probe_due(now));
         source = nearest(replicas, due, chunk)
             .or_else(|| nearest(replicas, without_slow(replicas, readable), chunk))?;
     }
     replicas.peer_mut(source).read_latency.on_read_sent(now);
     Some(source)
+}
+
+/// The least loaded of the replicas that may share the reads of the nearest one, if that is saturated.
+fn spill_over(
+    replicas: &ReplicaSet,
+    now: Time,
+    readable: PeerSet,
+    nearest: PeerId,
+) -> Option<PeerId> {
+    let nearest = replicas.peer(nearest);
+    if nearest.read_latency.is_fast() {
+        return None;
+    }
+    let reach = nearest.distance().max(Distance::Far);
+    let peers = replicas.filter(readable, |p| p.distance() <= reach);
+    // The nearest may be avoided as slow, while its substitute is saturated.
+    if peers.len() < 2 || !replicas.any(peers, |p| p.read_latency.is_saturated()) {
+        return None;
+    }
+    peers
+        .iter()
+        .min_by_key(|peer| replicas.peer(*peer).read_latency.load(now))
 }
 
 /// The replica that a rebuild target pulls from. One in `avoid` is never chosen, because
