@@ -1,7 +1,8 @@
 //! The flush tracker (R5): flushes, the watermark (R2), and the reporting of possible data loss.
 //!
 //! Invariants:
-//! - One flush runs at a time. Requests that arrive meanwhile are covered by the next one.
+//! - One flush runs at a time. Requests that arrive meanwhile are covered by the next one, or by a
+//!   predicted one that only durable writes have followed.
 //! - A flush completes when every in-sync member and counted target of the current configuration
 //!   has responded to it.
 //! - A flush takes its watermark when it starts, and *confirms* it when it completes. Later flushes
@@ -24,7 +25,9 @@ use crate::engine::api::{ClientError, ClientReply, SessionCommand};
 use crate::engine::common::{Context, PeerId, PeerSet, Phase, Role, VersionWindow};
 use crate::engine::replicas::{Group, Peer, Purpose, ReplicaSet};
 
-/// Consecutive write-flush pairs that establish the commit pattern.
+/// The most writes of a commit.
+const COMMIT_WRITES_MAX: u32 = 4;
+/// Consecutive commits of equal length that establish the pattern.
 const COMMITS_MIN: u8 = 2;
 /// Consecutive flushes that may be elided.
 const ELIDED_MAX: u32 = 64;
@@ -33,26 +36,31 @@ const DURABLE_WRITES_MAX: u32 = 4096;
 /// Trimmed blocks that trigger one. A trim retains no data, but reconciliation lists all its blocks.
 const TRIMMED_BLOCKS_MAX: u64 = 16 * 1024;
 
-/// Detects the commit pattern of databases: one write, then one flush. Such a write is sent as
-/// durable, so that its flush can be elided. A wrong guess costs that write one sync, and stops the
-/// guessing until the pattern returns.
+/// Detects the commit pattern of databases and journals: the same few writes, then a flush. The last
+/// write is sent as durable, beside a flush of the others, so the client's flush needs no round trip.
+/// A wrong guess costs that write one sync, and stops the guessing until the pattern returns.
 #[derive(Default, Debug)]
 struct CommitPattern {
     writes_since_flush: u32,
+    /// The writes of the last commit.
+    writes: u32,
     commits: u8,
 }
 
 impl CommitPattern {
     fn on_write(&mut self) -> bool {
         self.writes_since_flush = self.writes_since_flush.saturating_add(1);
-        self.commits >= COMMITS_MIN && self.writes_since_flush == 1
+        self.commits >= COMMITS_MIN && self.writes_since_flush == self.writes
     }
 
     fn on_flush(&mut self) {
-        self.commits = match std::mem::take(&mut self.writes_since_flush) {
-            1 => (self.commits + 1).min(COMMITS_MIN),
+        let writes = std::mem::take(&mut self.writes_since_flush);
+        self.commits = match writes {
+            1..=COMMIT_WRITES_MAX if writes == self.writes => (self.commits + 1).min(COMMITS_MIN),
+            1..=COMMIT_WRITES_MAX => 1,
             _ => 0,
         };
+        self.writes = writes;
     }
 }
 
@@ -91,6 +99,8 @@ pub struct FlushTracker {
     retained: RetainedWrites,
     tombstone_pins: TombstonePins,
     pattern: CommitPattern,
+    /// The number of the last flush that the pattern started.
+    predicted: u64,
     // Counted since the last flush started.
     elided: u32,
     durable_writes: u32,
@@ -171,6 +181,19 @@ impl FlushTracker {
         self.pattern.on_write()
     }
 
+    /// Flushes the earlier writes of a commit whose last write has just been sent.
+    pub fn start_predicted(
+        &mut self,
+        cx: &mut Context,
+        replicas: &mut ReplicaSet,
+        versions: &VersionWindow,
+    ) {
+        if self.pattern.writes > 1 && self.dirty && !self.is_running() {
+            self.start(cx, replicas, versions);
+            self.predicted = self.last_started;
+        }
+    }
+
     /// Keeps the next flush from being elided.
     pub fn mark_dirty(&mut self) {
         self.dirty = true;
@@ -245,6 +268,12 @@ impl FlushTracker {
             cx.stats.flushes += 1;
             cx.stats.flushes_spared += 1;
             return cx.reply(waiter.tag, Ok(ClientReply::Done));
+        }
+        if let Some(flush) = &mut self.running
+            && flush.number == self.predicted
+            && !self.dirty
+        {
+            return flush.waiters.push(waiter);
         }
         self.waiters.push(waiter);
         self.start(cx, replicas, versions);

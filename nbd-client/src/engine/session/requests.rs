@@ -38,15 +38,20 @@ impl Session {
         let Some(key) = self.ops.begin(&mut self.cx, tag, &op) else {
             return;
         };
+        let mut ends_commit = false;
         if let ClientOp::Write { fua, .. } = &mut op {
-            let expects_flush = self.flushes.predict_flush() && self.writes.is_empty();
-            *fua |= expects_flush;
+            ends_commit = self.flushes.predict_flush() && self.writes.is_empty();
+            *fua |= ends_commit;
         }
         let is_large = (self.replicas.part_bytes()).is_some_and(|size| is_larger(&op, size));
         if is_large || !self.parts.is_empty() {
             return self.parts.push(key, op);
         }
         self.start(key, op);
+        if ends_commit {
+            self.flushes
+                .start_predicted(&mut self.cx, &mut self.replicas, self.writes.versions());
+        }
         self.ops.complete_part(&mut self.cx, key, None);
     }
 
