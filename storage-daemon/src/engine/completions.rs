@@ -1,6 +1,7 @@
 //! Store completions: turns each result into a reply or the next step of its request.
 
 use ashlar_platform::clock::Time;
+use ashlar_platform::invariant;
 use ashlar_proto::ids::{Epoch, VolumeId};
 use ashlar_proto::wire::{FenceReply, ReadReply, ReplyBody, Status, Verified, Window};
 
@@ -42,7 +43,7 @@ impl<S: ChunkStore> DiskEngine<S> {
         out: &mut Vec<EngineCommand>,
     ) {
         let Some(work) = self.table.remove(tag) else {
-            debug_assert!(false, "the store replied to an unknown request");
+            invariant!(false, "the store replied to an unknown request");
             return;
         };
         match work {
@@ -310,7 +311,7 @@ impl<S: ChunkStore> DiskEngine<S> {
                 Some((client, answer))
             }
             Stage::WaitingFence(_) => {
-                debug_assert!(false, "a waiting fence has no store request");
+                invariant!(false, "a waiting fence has no store request");
                 Some((client, Err(Status::Invalid)))
             }
         }

@@ -12,6 +12,7 @@
 
 use std::collections::VecDeque;
 
+use ashlar_platform::invariant;
 use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{Epoch, VolumeId};
 use rustc_hash::FxHashMap;
@@ -123,7 +124,7 @@ impl Fencing {
     /// `released`: make them durable and answer them.
     pub fn finish(&mut self, volume: VolumeId, epoch: Epoch, released: &mut Tickets) {
         let Some(state) = self.volumes.get_mut(&volume) else {
-            debug_assert!(false, "a request finished that was never admitted");
+            invariant!(false, "a request finished that was never admitted");
             return;
         };
         if let Some(index) = state.admitted.iter().position(|&(e, _)| e == epoch) {

@@ -1,6 +1,7 @@
 //! Requests of clients and pulling daemons: greeting, admission, dispatch.
 
 use ashlar_platform::clock::Time;
+use ashlar_platform::invariant;
 use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{BLOCKS_PER_PAGE, BlockRange, Epoch, RequestId, VolumeId};
 use ashlar_proto::wire::{
@@ -464,7 +465,7 @@ impl<S: ChunkStore> DiskEngine<S> {
     /// Everything of a lower epoch is done: makes a fence or configuration durable.
     pub(super) fn put_fence(&mut self, now: Time, ticket: u32, out: &mut Vec<EngineCommand>) {
         let Some(Work::Client(mut client)) = self.table.remove_slot(ticket) else {
-            debug_assert!(false, "a fence without a request");
+            invariant!(false, "a fence without a request");
             return;
         };
         let (volume, epoch) = (client.volume, client.epoch);
@@ -493,7 +494,7 @@ impl<S: ChunkStore> DiskEngine<S> {
                 }
             }
             _ => {
-                debug_assert!(false, "only fences wait");
+                invariant!(false, "only fences wait");
                 return;
             }
         };

@@ -127,6 +127,8 @@ pub(super) struct Flow<T> {
     pub heavy_until: Time,
     /// It is remembered, though it may be inactive.
     pub kept_until: Time,
+    /// Its writes waited for WAL quota.
+    pub outruns_until: Time,
     /// It waited for a sync.
     pub commits_until: Time,
     /// Whether the last survey counted it, and as light.
@@ -147,6 +149,7 @@ impl<T> Flow<T> {
             deep_until: Time(0),
             heavy_until: Time(0),
             kept_until: Time(0),
+            outruns_until: Time(0),
             commits_until: Time(0),
             surveyed: None,
         }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::flow::Kind;
 use super::idling::Idling;
 use super::limit::Tolerance;
 use super::survey::Survey;
@@ -46,6 +47,13 @@ impl Goal {
 
     pub fn is_commits(self) -> bool {
         matches!(self, Self::Commits | Self::FastCommits)
+    }
+
+    /// Whether the latency of such work may change the limit on the cost in flight. Writes into the
+    /// page cache would raise it many times before the device has answered once, and reads would then
+    /// queue behind the write-back that takes their place.
+    pub fn learns_from(self, kind: Kind) -> bool {
+        !(self == Self::Reads && kind == Kind::Logged)
     }
 
     /// For the cost in flight.

@@ -71,6 +71,10 @@ impl Limit {
         self.value
     }
 
+    pub fn baseline(&self, kind: usize) -> Option<Duration> {
+        self.baselines[kind].map(Duration::from_secs_f64)
+    }
+
     /// Whether more may be added to `load`.
     pub fn admits(&self, load: u64) -> bool {
         let is_probing = self.probe_left > 0;

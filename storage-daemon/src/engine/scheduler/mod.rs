@@ -15,11 +15,13 @@ mod survey;
 #[cfg(test)]
 mod tests;
 mod unsynced;
+mod wal_window;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ashlar_platform::clock::Time;
+use ashlar_platform::invariant;
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::weight::Weight;
 use ashlar_proto::wire::Window;
@@ -32,10 +34,13 @@ use self::idling::{Heavy, Idling};
 use self::limit::{Limit, Sample};
 use self::survey::{Survey, WEIGHT_SCALE};
 use self::unsynced::Unsynced;
+use self::wal_window::WalWindow;
 use crate::store::Pressure;
 
 /// The lowest limit on the cost in flight: two pages, or four small requests.
 const DEPTH_FLOOR: u64 = 128 << 10;
+/// A disk that takes longer for a small write gets half that floor beside light reads.
+const SEEK_TIME: Duration = Duration::from_millis(5);
 /// A volume is shallow up to this cost in flight and unflushed. It is below any window.
 const SHALLOW_MAX: u64 = 120 << 10;
 /// The unused share that a flow can save up, as a cost at the default weight.
@@ -94,6 +99,7 @@ pub(super) struct Scheduler<T> {
     load: u64,
     depth: Limit,
     unsynced: Unsynced,
+    wal_window: WalWindow,
     idling: Idling,
 }
 
@@ -115,6 +121,7 @@ impl<T> Scheduler<T> {
             load: 0,
             depth: Limit::new(DEPTH_FLOOR, Kind::COUNT * SIZES),
             unsynced: Unsynced::new(),
+            wal_window: WalWindow::default(),
             idling: Idling::default(),
         }
     }
@@ -190,7 +197,11 @@ impl<T> Scheduler<T> {
     /// Queues work for which [`Self::try_start`] has just returned `None`.
     pub fn enqueue(&mut self, now: Time, owner: Owner, demand: Demand, item: T) {
         let index = self.index_of(owner);
+        let lacks_wal = self.lacks_wal(owner, demand);
         let flow = &mut self.flows[index as usize];
+        if lacks_wal && flow.is_volume() {
+            flow.outruns_until = now.after(wal_window::HOLD);
+        }
         if !flow.has_queued() {
             self.backlog.push(index);
         }
@@ -208,6 +219,10 @@ impl<T> Scheduler<T> {
         }
         self.advance(now);
         if let Some((index, lane)) = self.choose(now) {
+            let flow = &self.flows[index as usize];
+            if flow.is_volume() && self.lacks_wal(flow.owner, flow.lanes[lane].front()?.demand) {
+                self.wal_window.on_overdue(now);
+            }
             return self.start_queued(now, index, lane);
         }
         if self.has_backlog() && !self.depth.admits(self.load) {
@@ -253,7 +268,7 @@ impl<T> Scheduler<T> {
     pub fn finish(&mut self, now: Time, permit: Permit) {
         self.cancel(now, permit);
         let Permit { demand, load, .. } = permit;
-        if permit.start == Start::Heavy {
+        if permit.start == Start::Heavy && self.goal.learns_from(demand.kind) {
             let size = (demand.bytes >> 12).max(1).ilog2() as usize;
             let sample = Sample {
                 kind: demand.kind as usize * SIZES + size.min(SIZES - 1),
@@ -271,6 +286,12 @@ impl<T> Scheduler<T> {
         self.advance(now);
         let demand = permit.demand;
         let flow = &mut self.flows[permit.flow as usize];
+        if !invariant!(
+            flow.in_flight[demand.lane()] >= demand.cost(),
+            "work ends only once"
+        ) {
+            return;
+        }
         flow.in_flight[demand.lane()] -= demand.cost();
         flow.active_until = now.after(MEMORY);
         match permit.start {
@@ -287,11 +308,16 @@ impl<T> Scheduler<T> {
     #[inline]
     pub fn window(&self, now: Time, permit: &Permit) -> Window {
         let flow = &self.flows[permit.flow as usize];
+        let share_of = |total| total * flow.weight / self.survey.heavy_weight.max(flow.weight);
+        let for_wal = self
+            .wal_window
+            .total(now)
+            .filter(|_| now < flow.outruns_until)
+            .map(share_of);
         if self.survey.rivals < 2 || (permit.start == Start::Light && now >= flow.deep_until) {
-            return Window::UNLIMITED;
+            return for_wal.map_or(Window::UNLIMITED, Window::at_most);
         }
-        let total = self.goal.windows(self.depth.value());
-        let share = total * flow.weight / self.survey.heavy_weight.max(flow.weight);
+        let share = share_of(self.goal.windows(self.depth.value()));
         // The credit restores a flow's share where the queue is a link and not this disk.
         let credit = if flow.has_queued() {
             0
@@ -300,7 +326,7 @@ impl<T> Scheduler<T> {
         };
         let credited_max = CREDITED_MAX * flow.weight / self.survey.volume_weight.max(flow.weight);
         let credited = (credit * flow.weight / TAG_SCALE).min(credited_max);
-        Window::at_most(share.max(DEPTH_FLOOR) + credited)
+        Window::at_most((share.max(DEPTH_FLOOR) + credited).min(for_wal.unwrap_or(u64::MAX)))
     }
 
     /// Whether the store should start a sync now.
@@ -476,10 +502,16 @@ impl<T> Scheduler<T> {
         self.pressure.wal_is_scarce && is_logged() && !self.is_awaited(owner)
     }
 
+    fn reads_wait_for_seeks(&self) -> bool {
+        matches!(self.goal, Goal::Reads | Goal::SlowReads)
+            && self.depth.baseline(Kind::Direct as usize * SIZES) > Some(SEEK_TIME)
+    }
+
     /// Whether heavy work may start.
     fn admits(&self, owner: Owner, demand: Demand) -> bool {
         let is_within_limits = || {
             self.depth.admits(self.load)
+                && (self.load < DEPTH_FLOOR / 2 || !self.reads_wait_for_seeks())
                 && !self.idling.is_paused()
                 && (!self.survey.has_light() || demand.unsynced() == 0 || self.unsynced.admits())
         };
@@ -550,6 +582,9 @@ impl<T> Scheduler<T> {
         let (cost, load) = (demand.cost(), self.load);
         flow.in_flight[demand.lane()] += cost;
         flow.last_start = now;
+        if now < flow.outruns_until && !self.pressure.wal_is_scarce {
+            self.wal_window.on_admitted(now, cost);
+        }
         if is_charged {
             let tag = flow.tag.max(self.virtual_time - CREDIT);
             flow.tag = tag + cost * TAG_SCALE / flow.weight;
