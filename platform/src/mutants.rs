@@ -115,13 +115,56 @@ planted_bugs! {
     ReturnAfterOthers, "R11", "A client that was set aside gets its volume back although others had it.";
 }
 
+/// A mutant that a component's own tests must catch. Unlike [`PlantedBug`], this list can grow.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Mutant {
+    /// P1: a sweep takes batches that are not durable.
+    SweepsVolatile,
+    /// P2: it copies into a page that a redirect replaces.
+    SweepsRedirected,
+    /// P3: it marks a block that was overwritten during the step.
+    MarksSuccessor,
+    /// P4: a step moves the tail.
+    SettleMovesTail,
+    /// P5: a pass skips blocks that are only copied.
+    SkipsCopied,
+    /// P6: a newer record keeps the marks.
+    OverwriteKeepsMarks,
+    /// P7: a block that was not copied is marked.
+    MarksUnverified,
+    /// P7: a run overwrites a sector block that could not be read.
+    WritesUnreadGap,
+}
+
+impl Mutant {
+    /// Whether it is active on this thread.
+    #[inline]
+    pub fn is_active(self) -> bool {
+        #[cfg(feature = "planted-bugs")]
+        return active::MUTANT.get() == Some(self);
+        #[cfg(not(feature = "planted-bugs"))]
+        false
+    }
+
+    /// Whether a test fails while it is active.
+    #[cfg(feature = "planted-bugs")]
+    pub fn is_caught_by(self, test: fn()) -> bool {
+        active::MUTANT.set(Some(self));
+        let result = std::panic::catch_unwind(test);
+        active::MUTANT.set(None);
+        result.is_err()
+    }
+}
+
 #[cfg(feature = "planted-bugs")]
 mod active {
     use std::cell::Cell;
 
-    use super::PlantedBug;
+    use super::{Mutant, PlantedBug};
 
     thread_local! {
+        pub(super) static MUTANT: Cell<Option<Mutant>> = const { Cell::new(None) };
         static PLANTED: Cell<Option<PlantedBug>> = const { Cell::new(None) };
     }
 
@@ -177,7 +220,7 @@ pub fn planted(bug: PlantedBug) -> bool {
 pub fn any_planted() -> bool {
     #[cfg(feature = "planted-bugs")]
     {
-        current().is_some()
+        current().is_some() || active::MUTANT.get().is_some()
     }
     #[cfg(not(feature = "planted-bugs"))]
     {

@@ -44,7 +44,7 @@ pub enum StoredState {
 
 impl StoredState {
     #[inline]
-    pub(super) fn of(code: u8) -> Self {
+    pub(crate) fn of(code: u8) -> Self {
         match code {
             1 => Self::Data,
             2 => Self::Bad,

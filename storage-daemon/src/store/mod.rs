@@ -194,6 +194,12 @@ impl Store {
         self.scrub.disable();
     }
 
+    /// Sweeps however little data there is, for simulations with small disks.
+    #[doc(hidden)]
+    pub fn force_sweeps(&mut self) {
+        self.write_back.always_sweeps = true;
+    }
+
     /// Handles one event.
     pub fn step(&mut self, now: Time, event: StoreEvent, out: &mut Vec<StoreCommand>) {
         self.device.now = self.device.now.max(now);
@@ -319,7 +325,7 @@ impl Store {
             replicas: self.contents.index.by_volume.len() as u32,
             replicas_max: self.device.geometry.slot_count,
             syncs: self.device.sync.count(),
-            tombstones: self.contents.index.tombstones,
+            tombstones: self.contents.index.tombstones(),
             queued_requests: (self.queue.len() + self.loader.parked()) as u64,
             format: self.contents.index.format.0,
             cache_hits: self.contents.cache.hits,

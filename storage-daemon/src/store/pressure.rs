@@ -86,7 +86,7 @@ impl Store {
             }
             IoOwner::CoalesceRead(_) => Some(Job::Coalesce),
             IoOwner::FlattenRead(_) => Some(Job::Flatten),
-            IoOwner::Sector(block) => self.job_loading(block),
+            IoOwner::Sectors { first, .. } => self.job_loading(first),
             _ => None,
         }
     }

@@ -62,7 +62,7 @@ fn rebuild(world: &mut World, user: usize) {
     world.run_until(|w| w.volume_of(user).is_in_sync());
 }
 
-fn snapshot(world: &mut World, user: usize) {
+pub fn snapshot(world: &mut World, user: usize) {
     world.change(user, Volume::reserve_snapshot);
     world.run_until(|w| !w.volume_of(user).view.snapshot_pending);
     put_layers(world, user);

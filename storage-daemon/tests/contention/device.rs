@@ -86,13 +86,25 @@ pub const CLOUD: Hardware = Hardware {
     period: 8000 * MS,
 };
 
+/// A hard disk with 150 IOPS.
+pub const HARD_DISK: Hardware = Hardware {
+    name: "hard disk",
+    iops: 150,
+    read_latency: 2 * MS,
+    write_latency: 2 * MS,
+    period: 120_000 * MS,
+    ..CLOUD
+};
+
 /// The time to move `bytes`.
 pub fn service(bytes: u64, bandwidth: u64, iops: u64) -> u64 {
     (bytes * 1_000_000_000 / bandwidth).max(1_000_000_000 / iops)
 }
 
 pub struct Device {
-    hardware: Hardware,
+    pub hardware: Hardware,
+    /// Reads and writes so far, in pieces of at most 256 KiB.
+    pub requests: u64,
     rng: Rng,
     blocks: HashMap<u64, Bytes>,
     /// When the queue is empty.
@@ -110,6 +122,7 @@ impl Device {
     pub fn new(hardware: Hardware, rng: Rng) -> Self {
         Self {
             hardware,
+            requests: 0,
             rng,
             blocks: HashMap::new(),
             free_at: 0,
@@ -208,6 +221,7 @@ impl Device {
     }
 
     fn transfer(&mut self, now: u64, bytes: u64, latency: u64) -> u64 {
+        self.requests += bytes.div_ceil(256 << 10);
         self.free_at =
             self.free_at.max(now) + service(bytes, self.hardware.bandwidth, self.hardware.iops);
         self.free_at + self.rng.between(latency * 3 / 4, latency * 5 / 4)

@@ -17,6 +17,8 @@ pub enum Access {
     Write,
     /// A write, and then a flush.
     Commit,
+    /// The requests of an fsync on ext4, in turn: data, journal, a flush, and a durable commit block.
+    Journal,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -91,16 +93,18 @@ impl Load {
             0 => rng.below(size / bytes) * bytes,
             _ => self.next_offset % size,
         };
+        let step = (self.job.access == Access::Journal).then(|| self.next_offset / stride % 4);
         self.next_offset += stride;
         let write = || ClientOp::Write {
             offset,
             data: Payload::from_iter([DATA.slice(..bytes as usize)]),
-            fua: false,
+            fua: step == Some(3),
         };
         let length = bytes as u32;
         Some(match self.job.access {
             Access::Read => (now, ClientOp::Read { offset, length }),
-            Access::Write => (now, write()),
+            Access::Journal if step == Some(2) => (now, ClientOp::Flush),
+            Access::Write | Access::Journal => (now, write()),
             Access::Commit => (now | UNFLUSHED, write()),
         })
     }

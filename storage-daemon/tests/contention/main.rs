@@ -27,9 +27,11 @@ macro_rules! on_all_hardware {
 mod background;
 mod device;
 mod experiment;
+mod latency;
 mod load;
 mod neighbors;
 mod shares;
+mod slow_disks;
 mod volume;
 mod world;
 

@@ -1,6 +1,6 @@
 //! A database beside a volume that writes in bulk.
 
-use crate::device::{CLOUD, Hardware, SATA};
+use crate::device::{CLOUD, HARD_DISK, Hardware, SATA};
 use crate::load::{COMMITS, Job, LARGE_WRITES, LOOKUPS, Load, SMALL_WRITES};
 use crate::world::{HOSTS, Setup, World};
 use crate::{Figures, MIB, MS};
@@ -35,9 +35,31 @@ fn commits_keep_their_rate_on_nearly_full_disks() {
     commits_beside(setup, LARGE_WRITES, 3);
 }
 
+#[test]
+fn commits_keep_their_rate_on_hard_disks() {
+    commits_beside(HARD_DISK.into(), SMALL_WRITES, 3);
+}
+
+#[test]
+fn commits_keep_their_rate_during_sweeps() {
+    commits_beside_volume(
+        Setup {
+            cache_bytes: 0,
+            ..CLOUD.into()
+        },
+        SMALL_WRITES,
+        1,
+        2200 * MIB,
+    );
+}
+
 fn commits_beside(setup: Setup, job: Job, replicas: usize) {
+    commits_beside_volume(setup, job, replicas, 256 * MIB);
+}
+
+fn commits_beside_volume(setup: Setup, job: Job, replicas: usize, size: u64) {
     let mut world = World::new(setup);
-    let bulk = world.create_full(HOSTS[0], 256 * MIB, replicas);
+    let bulk = world.create_full(HOSTS[0], size, replicas);
     let databases = [0, 1].map(|host| world.create_full(HOSTS[host], 16 * MIB, replicas));
     world.settle();
     let commits_alone = world.alone(databases[0], COMMITS);

@@ -46,6 +46,8 @@ pub fn client_id(host: usize) -> ClientId {
 pub struct Setup {
     pub hardware: Hardware,
     pub disk_bytes: u64,
+    pub wal_bytes: u64,
+    pub cache_bytes: usize,
     /// The highest protocol version of the clients.
     pub protocol: u16,
 }
@@ -55,6 +57,9 @@ impl From<Hardware> for Setup {
         Self {
             hardware,
             disk_bytes: 4096 * MIB,
+            // Small, so that every measurement includes write-back.
+            wal_bytes: 32 * MIB,
+            cache_bytes: StoreConfig::default().cache_bytes,
             protocol: PROTOCOL_VERSION_MAX,
         }
     }
@@ -76,7 +81,7 @@ enum Event {
 
 pub struct Node {
     pub engine: DiskEngine<Store>,
-    device: Device,
+    pub device: Device,
     paused: BTreeMap<ConnectionId, VecDeque<Request>>,
     /// The source of each pull.
     sources: BTreeMap<PeerId, usize>,
@@ -412,15 +417,18 @@ impl Node {
             disk: disk_id(node),
             size_bytes: setup.disk_bytes,
             incarnation: Incarnation(7),
-            // Small, so that every measurement includes write-back.
-            log_bytes: Some(32 * MIB),
+            log_bytes: Some(setup.wal_bytes),
             replica_slots: Some(64),
         };
         let mut device = Device::new(setup.hardware, rng);
         for (offset, data) in Store::format_plan(&options).unwrap() {
             device.store(offset, &data);
         }
-        let mut store = Store::open(StoreConfig::default(), setup.disk_bytes, [1; 16], Time(0));
+        let config = StoreConfig {
+            cache_bytes: setup.cache_bytes,
+            ..StoreConfig::default()
+        };
+        let mut store = Store::open(config, setup.disk_bytes, [1; 16], Time(0));
         store.allow_format_3();
         Self {
             engine: DiskEngine::new(store),

@@ -139,7 +139,7 @@ impl Model {
 }
 
 /// Blocks as a rebuild brings them.
-fn brought(chunk: u32, first: u32, count: u32, version: Version) -> Vec<PullBlock> {
+pub fn brought(chunk: u32, first: u32, count: u32, version: Version) -> Vec<PullBlock> {
     let write = write_of(chunk, first, count, version, 0);
     let blocks = write.range.blocks().zip(&write.checksums);
     let block = |(i, (block, checksum)): (usize, (u16, &u32))| PullBlock {
@@ -166,7 +166,7 @@ fn trimmed(first: u32, count: u32, version: Version) -> Vec<PullBlock> {
     (first..first + count).map(tombstone).collect()
 }
 
-fn merge(chunk: u32, rebuild_epoch: u64, blocks: Vec<PullBlock>) -> StoreRequest {
+pub fn merge(chunk: u32, rebuild_epoch: u64, blocks: Vec<PullBlock>) -> StoreRequest {
     StoreRequest::PullApply {
         volume: VOLUME,
         rebuild_epoch: Epoch(rebuild_epoch),

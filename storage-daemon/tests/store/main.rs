@@ -22,4 +22,5 @@ mod requests;
 mod semantics;
 mod shedding;
 mod support;
+mod sweeps;
 mod tombstones;

@@ -286,6 +286,8 @@ impl Node {
                 // The seeds that catch mutants depend on the order of disk commands.
                 if any_planted() {
                     store.disable_metadata_scrub();
+                } else if (self.migrates_in + self.boots).is_multiple_of(2) {
+                    store.force_sweeps();
                 }
                 Box::new(DiskEngine::new(store))
             }

@@ -16,6 +16,7 @@ mod image;
 use std::collections::BTreeSet;
 
 use ashlar_platform::buffer::AlignedBuffer;
+use ashlar_platform::invariant;
 use ashlar_proto::ids::PAGE_SIZE;
 
 use crate::format::{CheckpointRoot, FrameBuilder, FrameHeader, IO_BLOCK};
@@ -112,6 +113,7 @@ impl Checkpointer {
         intent: &mut Option<FrameBuilder>,
         out: &mut Vec<StoreCommand>,
     ) -> bool {
+        invariant!(!self.is_held, "an intent is committed before the next one");
         if !self.is_idle() || !self.stale.is_empty() {
             return false;
         }
@@ -325,7 +327,9 @@ impl Checkpointer {
                 device.sync.request_after_write(SyncAction::Checkpoint)
             }
             Activity::Writing { left, .. } => *left -= 1,
-            Activity::Idle | Activity::Publishing => {}
+            Activity::Idle | Activity::Publishing => {
+                invariant!(false, "frames are written before the superblock names them");
+            }
         }
     }
 

@@ -176,7 +176,7 @@ pub(crate) fn logged_tombstones_max(wal: &Wal) -> u64 {
 pub(crate) fn admit_tombstone(contents: &Contents, count: u64) -> Result<(), Stop> {
     // A new range can split an old one: each counts twice.
     let (more, max) = (2 * count, logged_tombstones_max(&contents.wal));
-    if count == 0 || contents.index.logged_tombstones + more <= max {
+    if count == 0 || contents.index.logged_tombstones() + more <= max {
         Ok(())
     } else if more > max || !contents.index.format.has_tombstone_table() {
         Err(Stop::Refuse(StoreError::NoSpace))

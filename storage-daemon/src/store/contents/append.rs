@@ -144,7 +144,7 @@ impl Contents {
         });
         self.wal.count_trim(match self.stores_tombstones() {
             true => 0,
-            false => self.index.logged_tombstones,
+            false => self.index.logged_tombstones(),
         });
     }
 

@@ -6,7 +6,8 @@
 //! - A client read resumes after the second failure, because the client can use another replica.
 //!   All other work waits for the verdict, because it would act on versions that it cannot see.
 
-use bytes::Bytes;
+use std::ops::Range;
+
 use rustc_hash::{FxHashMap, FxHashSet};
 use smallvec::SmallVec;
 
@@ -77,16 +78,41 @@ impl SectorLoader {
         block: u32,
         out: &mut Vec<StoreCommand>,
     ) {
-        if cache.contains(block) || self.reading.contains_key(&block) {
-            return;
-        }
-        self.reading.insert(block, false);
-        self.read(device, block, out);
+        self.load_run(device, cache, block..block + 1, out);
     }
 
-    fn read(&self, device: &mut Device, block: u32, out: &mut Vec<StoreCommand>) {
+    /// Like [`Self::load`], with one request for up to 64 blocks that are adjacent on the disk.
+    pub(crate) fn load_run(
+        &mut self,
+        device: &mut Device,
+        cache: &SectorCache,
+        run: Range<u32>,
+        out: &mut Vec<StoreCommand>,
+    ) {
+        let mut wanted = 0u64;
+        for block in run.clone() {
+            if !cache.contains(block) && !self.reading.contains_key(&block) {
+                self.reading.insert(block, false);
+                wanted |= 1 << (block - run.start);
+            }
+        }
+        if wanted != 0 {
+            let skipped = wanted.trailing_zeros();
+            let (first, wanted) = (run.start + skipped, wanted >> skipped);
+            let offset = device.geometry.sector_block_offset(first);
+            let length = (wanted.ilog2() as usize + 1) * IO_BLOCK;
+            device
+                .io
+                .read(IoOwner::Sectors { first, wanted }, offset, length, out);
+        }
+    }
+
+    fn repeat(&self, device: &mut Device, block: u32, out: &mut Vec<StoreCommand>) {
         device.io.read(
-            IoOwner::Sector(block),
+            IoOwner::Sectors {
+                first: block,
+                wanted: 1,
+            },
             device.geometry.sector_block_offset(block),
             IO_BLOCK,
             out,
@@ -123,19 +149,19 @@ impl SectorLoader {
         device: &mut Device,
         cache: &mut SectorCache,
         block: u32,
-        bytes: Option<Bytes>,
+        bytes: Option<&[u8]>,
         out: &mut Vec<StoreCommand>,
     ) -> Loaded {
         let was_repeat = self.reading.remove(&block) == Some(true);
         if bytes.is_none() && !was_repeat {
             self.reading.insert(block, true);
-            self.read(device, block, out);
+            self.repeat(device, block, out);
             return Loaded::default();
         }
         if bytes.is_some() || !cache.contains(block) {
             cache.forget_unread(block);
         }
-        cache.insert(block, bytes.as_deref(), device.salt);
+        cache.insert(block, bytes, device.salt);
         if cache.contains(block) {
             return self.resolve(block);
         }

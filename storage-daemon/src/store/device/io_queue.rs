@@ -77,7 +77,11 @@ pub(crate) enum IoOwner {
         job: u64,
         segment: u32,
     },
-    Sector(u32),
+    /// A run of sector blocks, with the bitmap of those that are to be cached.
+    Sectors {
+        first: u32,
+        wanted: u64,
+    },
     /// The verdict on a sector block that could not be read.
     SectorVerdict(u32),
     /// A repeat of a failed read, or its control read.
@@ -106,7 +110,7 @@ impl IoOwner {
         matches!(
             self,
             Self::Read { .. }
-                | Self::Sector(_)
+                | Self::Sectors { .. }
                 | Self::SectorVerdict(_)
                 | Self::Reread(_)
                 | Self::WriteBackRead(_)

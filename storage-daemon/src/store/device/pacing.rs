@@ -17,15 +17,17 @@
 //!   between.
 //! - Durability never depends on pacing.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use ashlar_platform::clock::Time;
 use ashlar_proto::ids::PAGE_SIZE;
+use smallvec::SmallVec;
 
 /// Most writes of a stride.
 const WRITES_MAX: u32 = 4096;
 
-/// The sync after a stride may take so many times as long as the quickest of all; else the next stride is shorter.
+/// The sync after a stride may take so many times as long as the baseline; else the next stride is shorter.
 const SLOWER_MAX: u32 = 8;
 
 /// A sync takes as long for a whole page as for so many scattered blocks.
@@ -33,6 +35,31 @@ const WRITES_PER_PAGE: u32 = 4;
 
 /// Longest rest after a flush.
 const REST: Duration = Duration::from_millis(15);
+
+/// A sync is *small* if it covers at least one write, and at most this many.
+const SMALL_WRITES: usize = 16;
+
+/// The small syncs that make the baseline.
+const SAMPLES: usize = 15;
+
+/// What a sync takes by itself (docs/internals/scheduling.md, Q7). The minimum would not do: a
+/// device returns at once if another sync has just emptied its cache.
+#[derive(Debug, Default)]
+struct Baseline(VecDeque<Duration>);
+
+impl Baseline {
+    fn record(&mut self, took: Duration) {
+        self.0.truncate(SAMPLES - 1);
+        self.0.push_front(took);
+    }
+
+    /// The time that a third of the recent small syncs stay below.
+    fn get(&self) -> Option<Duration> {
+        let mut sorted: SmallVec<[Duration; SAMPLES]> = self.0.iter().copied().collect();
+        sorted.sort_unstable();
+        sorted.get(sorted.len() / 3).copied()
+    }
+}
 
 /// See the module.
 #[derive(Debug)]
@@ -43,7 +70,11 @@ pub(crate) struct Pacer {
     left: u32,
     /// Bytes of the log since the last sync began.
     logged: usize,
-    quickest: Duration,
+    /// Writes that have completed since then.
+    written: usize,
+    baseline: Baseline,
+    /// Whether the sync in flight is small.
+    is_small: bool,
     /// When the sync in flight began, and whether a whole stride lies before it.
     sync: (Time, bool),
     /// The end of the rest, from the first flush after the last write on.
@@ -58,7 +89,9 @@ impl Pacer {
             writes: writes_min,
             left: writes_min,
             logged: 0,
-            quickest: Duration::MAX,
+            written: 0,
+            baseline: Baseline::default(),
+            is_small: false,
             sync: (Time(0), false),
             paused_until: None,
         }
@@ -107,9 +140,16 @@ impl Pacer {
         self.paused_until.filter(|at| now < *at)
     }
 
+    /// Counts a completed write of any kind that is not durable yet.
+    #[inline]
+    pub(crate) fn on_written(&mut self) {
+        self.written += 1;
+    }
+
     pub(crate) fn sync_begins(&mut self, now: Time) {
         self.sync = (now, self.left == 0 || self.has_logged_all());
-        self.logged = 0;
+        self.is_small = self.written > 0 && self.written.max(self.logged_writes()) <= SMALL_WRITES;
+        (self.logged, self.written) = (0, 0);
     }
 
     pub(crate) fn sync_ends(&mut self, now: Time) {
@@ -117,15 +157,16 @@ impl Pacer {
         let took = now.since(began);
         // Where clients flush all the time no stride is ever whole, and one that keeps others waiting has to grow all the same.
         let was_limit = is_whole || self.log_is_ahead();
-        // The first says nothing: it is the quickest.
-        if was_limit && self.quickest != Duration::MAX {
-            let next = match took > self.quickest.saturating_mul(SLOWER_MAX) {
+        if was_limit && let Some(baseline) = self.baseline.get() {
+            let next = match took > baseline.saturating_mul(SLOWER_MAX) {
                 true => self.writes / 2,
                 false => self.writes + self.writes.div_ceil(4),
             };
             self.writes = next.clamp(self.writes_min, WRITES_MAX);
         }
-        self.quickest = self.quickest.min(took);
+        if self.is_small || self.baseline.0.is_empty() {
+            self.baseline.record(took);
+        }
         self.left = self.writes;
     }
 }
@@ -148,6 +189,23 @@ mod tests {
             sync(&mut stride, writes)
         });
         strides.skip(80).collect()
+    }
+
+    #[test]
+    fn syncs_that_find_the_cache_empty_do_not_keep_strides_short() {
+        let mut pacer = Pacer::new(64);
+        let sync = |pacer: &mut Pacer, writes: usize, micros: u64| {
+            (0..writes).for_each(|_| pacer.on_written());
+            pacer.sync_begins(Time(0));
+            pacer.sync_ends(Time(1000 * micros));
+        };
+        for round in 0..40 {
+            sync(&mut pacer, 0, 5);
+            sync(&mut pacer, 2, if round % 5 == 0 { 5 } else { 3000 });
+            let writes = (0..).take_while(|_| pacer.take()).count();
+            sync(&mut pacer, writes, 3000);
+        }
+        assert_eq!(pacer.writes, WRITES_MAX);
     }
 
     #[test]

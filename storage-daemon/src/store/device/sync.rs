@@ -4,6 +4,7 @@
 //! - At most one sync is in flight.
 //! - A waiter is served by a sync submitted after it began to wait, or by the one in flight if no
 //!   write has completed since its submission.
+//! - A sync waits for the durable writes that had arrived when it became due, and for no later ones.
 
 use ashlar_platform::clock::Time;
 use ashlar_platform::disk::DiskCommand;
@@ -12,6 +13,7 @@ use super::io_queue::{IoOwner, IoQueue};
 use super::pacing::Pacer;
 use crate::store::api::StoreCommand;
 use crate::store::request::{Answer, respond};
+use crate::store::wal::Wal;
 
 /// The continuation of a sync.
 #[derive(Debug)]
@@ -37,6 +39,8 @@ pub(crate) struct Syncer {
     current: Vec<SyncAction>,
     in_flight: bool,
     covers: u64,
+    /// The batch that the next sync waits for.
+    awaited: Option<u64>,
     /// Something was written since the last sync was submitted.
     dirty: bool,
 
@@ -133,23 +137,27 @@ impl Syncer {
         }
     }
 
-    /// Submits a sync if one is needed and none is in flight. It covers batches up to `completed`.
+    /// Submits a sync if one is needed and none is in flight. It covers the completed batches.
     #[inline]
     pub(crate) fn start(
         &mut self,
         io: &mut IoQueue,
         pacer: &mut Pacer,
         now: Time,
-        completed: u64,
+        wal: &Wal,
         out: &mut Vec<StoreCommand>,
     ) {
         if self.in_flight || self.waiting.is_empty() {
             return;
         }
+        if wal.completed() < *self.awaited.get_or_insert_with(|| wal.imminent_commit()) {
+            return;
+        }
+        self.awaited = None;
         std::mem::swap(&mut self.waiting, &mut self.current);
         self.in_flight = true;
         self.dirty = false;
-        self.covers = completed;
+        self.covers = wal.completed();
         self.count += 1;
         pacer.sync_begins(now);
         let token = io.token(IoOwner::Sync);

@@ -5,6 +5,7 @@ use std::io;
 use ashlar_platform::disk::DiskCompletion;
 use bytes::Bytes;
 
+use crate::format::{IO_BLOCK, bits};
 use crate::store::api::StoreCommand;
 use crate::store::contents::sector_loader::Loaded;
 use crate::store::device::io_queue::IoOwner;
@@ -67,6 +68,7 @@ impl Store {
         };
         if is_write && !matches!(target, IoOwner::Sync | IoOwner::Batch(_, true)) {
             self.device.sync.mark_dirty();
+            self.device.pacer.on_written();
         }
         self.complete(target, bytes, out);
     }
@@ -114,10 +116,14 @@ impl Store {
                 bytes,
                 out,
             ),
-            IoOwner::Sector(block) => {
-                let (device, cache) = (&mut self.device, &mut self.contents.cache);
-                let loaded = self.loader.on_read(device, cache, block, bytes, out);
-                self.on_sectors_loaded(block, loaded, out)
+            IoOwner::Sectors { first, wanted } => {
+                for at in bits(wanted) {
+                    let (block, start) = (first + u32::from(at), usize::from(at) * IO_BLOCK);
+                    let part = bytes.as_ref().and_then(|b| b.get(start..start + IO_BLOCK));
+                    let (device, cache) = (&mut self.device, &mut self.contents.cache);
+                    let loaded = self.loader.on_read(device, cache, block, part, out);
+                    self.on_sectors_loaded(block, loaded, out);
+                }
             }
             IoOwner::SectorVerdict(block) => {
                 let (device, cache) = (&mut self.device, &mut self.contents.cache);

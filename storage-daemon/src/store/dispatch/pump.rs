@@ -100,7 +100,7 @@ impl Store {
             now,
             ..
         } = &mut self.device;
-        sync.start(io, pacer, *now, self.contents.wal.completed(), out);
+        sync.start(io, pacer, *now, &self.contents.wal, out);
     }
 
     fn pump_retries(&mut self, out: &mut Vec<StoreCommand>) {
@@ -122,7 +122,7 @@ impl Store {
             self.write_back.start_if_due(
                 self.load(),
                 &mut self.device,
-                &self.contents,
+                &mut self.contents,
                 &self.jobs,
                 &mut self.reclaimer,
             );

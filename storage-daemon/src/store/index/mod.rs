@@ -15,6 +15,7 @@ mod backlog;
 mod bounds;
 pub(super) mod chunk;
 mod chunks;
+mod clock;
 mod clones;
 mod layers;
 pub(super) mod packs;
@@ -25,11 +26,14 @@ pub(super) mod prefetch;
 pub(super) mod replica;
 pub(super) mod reviews;
 pub(super) mod sector_cache;
+mod sector_codec;
 pub(super) mod tombstones;
 pub(super) mod trims;
 
 use std::collections::hash_map::Entry;
 
+use ashlar_platform::invariant;
+use ashlar_platform::mutants::Mutant;
 use ashlar_proto::ids::{
     BLOCKS_PER_PAGE, BlockRange, ChunkIndex, SnapshotNumber, Version, VolumeId,
 };
@@ -142,6 +146,27 @@ struct Whole {
     checksums: [u32; BLOCKS_PER_PAGE as usize],
 }
 
+/// Bitmaps of the overlay entries of a page that a sweep has written back (P6).
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Marks {
+    /// The data page has their data.
+    pub(crate) copied: u16,
+    /// Its sector describes them, too.
+    pub(crate) settled: u16,
+}
+
+impl Marks {
+    pub(crate) const NONE: Self = Self {
+        copied: 0,
+        settled: 0,
+    };
+
+    fn clear(&mut self, block: u8) {
+        self.copied &= !(1 << block);
+        self.settled &= !(1 << block);
+    }
+}
+
 /// What the overlay holds of one page.
 #[derive(Clone, Debug)]
 pub(crate) struct PageRef {
@@ -150,6 +175,7 @@ pub(crate) struct PageRef {
     pub(crate) allocating: bool,
     /// Newest fresh page of a redirected write, or `NO_PAGE`.
     pub(crate) redirect: u32,
+    pub(crate) marks: Marks,
     whole: Option<Box<Whole>>,
     /// By block; none that `whole` has.
     blocks: SmallVec<[(u8, Overlay); 1]>,
@@ -160,6 +186,7 @@ impl PageRef {
         reserved: false,
         allocating: false,
         redirect: NO_PAGE,
+        marks: Marks::NONE,
         whole: None,
         blocks: SmallVec::new_const(),
     };
@@ -178,6 +205,9 @@ impl PageRef {
     }
 
     fn put(&mut self, block: u8, entry: Overlay) {
+        if !Mutant::OverwriteKeepsMarks.is_active() {
+            self.marks.clear(block);
+        }
         match self.blocks.iter_mut().find(|(b, _)| *b == block) {
             Some((_, old)) => *old = entry,
             None => {
@@ -230,6 +260,7 @@ impl PageRef {
             let same = |(b, o): &(u8, Overlay)| b == block && o.batch == *batch;
             if let Some(at) = self.blocks.iter().position(same) {
                 self.blocks.swap_remove(at);
+                self.marks.clear(*block);
             }
         }
         let (adopted, batch) = plan.adopted;
@@ -275,9 +306,9 @@ pub(crate) struct Index {
     pub(crate) by_number: FxHashMap<u64, u32>,
     pub(crate) pages: PageMap<PageRef>,
     /// The sums of [`Trims::len`], [`Trims::stored`] and [`Trims::logged`].
-    pub(crate) tombstones: u64,
+    tombstones: u64,
     stored_tombstones: u64,
-    pub(crate) logged_tombstones: u64,
+    logged_tombstones: u64,
     /// Something has changed that may give the tombstone table work.
     pub(crate) table_needs_check: bool,
     pub(crate) rewrites: FxHashMap<PageKey, Rewrite>,
@@ -386,6 +417,12 @@ impl Index {
     pub(crate) fn edit_trims(&mut self, slot: u32, change: impl FnOnce(&mut Trims)) {
         if let Some(Some(replica)) = self.replicas.get_mut(slot as usize) {
             let trims = &mut replica.trims;
+            invariant!(
+                self.tombstones >= trims.len()
+                    && self.stored_tombstones >= trims.stored()
+                    && self.logged_tombstones >= trims.logged(),
+                "the disk's sums include every replica's tombstones"
+            );
             self.tombstones -= trims.len();
             self.stored_tombstones -= trims.stored();
             self.logged_tombstones -= trims.logged();
@@ -394,6 +431,15 @@ impl Index {
             self.stored_tombstones += trims.stored();
             self.logged_tombstones += trims.logged();
         }
+    }
+
+    pub(crate) fn tombstones(&self) -> u64 {
+        self.tombstones
+    }
+
+    /// The records that write-back would log again without a table.
+    pub(crate) fn logged_tombstones(&self) -> u64 {
+        self.logged_tombstones
     }
 
     /// The number of ranges and runs in the tombstone table.
@@ -498,6 +544,7 @@ impl Index {
         let page = self.page_ref(key);
         let had_place = page.has_place();
         page.blocks.clear();
+        page.marks = Marks::NONE;
         page.whole = Some(Box::new(Whole {
             live: u16::MAX,
             batch,
@@ -579,7 +626,7 @@ impl Index {
     }
 
     /// Write-back is done with a page: what was planned of it leaves the overlay.
-    pub(crate) fn settle(
+    pub(crate) fn retire(
         &mut self,
         key: PageKey,
         plan: &PagePlan,
@@ -587,12 +634,15 @@ impl Index {
         allocator: &mut Allocator,
     ) {
         self.commits += 1;
-        self.rewrites.remove(&key);
+        let was_rewritten = self.rewrites.remove(&key).is_some();
         let Entry::Occupied(mut entry) = self.pages.entry(key) else {
             return;
         };
         let page = entry.get_mut();
         page.allocating = false;
+        if was_rewritten {
+            page.marks = Marks::NONE;
+        }
         if plan.adopt.as_ref().map(|a| a.physical) == Some(page.redirect) {
             page.redirect = NO_PAGE;
         }

@@ -1,6 +1,10 @@
-//! Cache of page sectors, in 4 KiB blocks of eight, in their on-disk encoding.
+//! Cache of page sectors, in 4 KiB blocks of eight.
+//!
+//! Blocks stay *raw*, in their on-disk encoding, while the budget allows. Beyond it they are
+//! compressed, and only then evicted.
 //!
 //! Invariants:
+//! - A block is raw or compressed, never both. Only intact, unpinned blocks are compressed.
 //! - A cached block matches the disk or is about to be written. Blocks with writes in flight are
 //!   pinned.
 //! - A sector that failed verification stays corrupt until it is rewritten.
@@ -11,10 +15,12 @@
 use std::time::Duration;
 
 use ashlar_platform::clock::Time;
+use ashlar_platform::invariant;
 use ashlar_platform::prefetch::prefetch;
 use ashlar_proto::ids::BLOCK_SIZE;
-use rustc_hash::FxHashMap;
 
+use super::clock::Clock;
+use super::sector_codec::Compressed;
 use crate::format::{
     Fragment, PAGE_SECTOR_BYTES, PackSector, PageBlock, PageSector, Sector, StoredState,
 };
@@ -22,7 +28,14 @@ use crate::format::{
 /// Sectors in a cached block.
 pub(crate) const SECTORS_PER_BLOCK: u32 = (BLOCK_SIZE / PAGE_SECTOR_BYTES) as u32;
 
-/// Fewest blocks that are kept whatever the budget says: more than nearly every request needs.
+/// What a block costs beside its bytes: its entry, its position and its allocation.
+const OVERHEAD_BYTES: usize = 64;
+
+/// A full cache compresses one in so many new blocks, and drops the others. Most reads of a very large
+/// disk miss, and would otherwise pay for a compression that serves no hit.
+const ADMISSION_INTERVAL: u64 = 8;
+
+/// Fewest raw blocks that are kept whatever the budget says: more than nearly every request needs.
 const BLOCKS_MIN: usize = 1024;
 
 /// So long it is believed that a block cannot be read: longer than any step takes that began with that.
@@ -40,16 +53,31 @@ enum Reading {
 }
 
 struct Slot {
-    block: u32,
     bytes: Box<[u8; BLOCK_SIZE]>,
     /// Bit set: the sector verified.
     valid: u8,
-    recent: bool,
+    /// It was compressed before, so it needs no admission.
+    was_compressed: bool,
     pins: u32,
     reading: Reading,
 }
 
 impl Slot {
+    fn is_intact(&self) -> bool {
+        self.valid == u8::MAX
+    }
+
+    #[inline]
+    fn is_doubted(&self, now: Time, is_client_read: bool) -> bool {
+        match self.reading {
+            Reading::Done => false,
+            // Write-back has accepted the verdict.
+            _ if self.pins > 0 => false,
+            Reading::Failed => !is_client_read,
+            Reading::GivenUp(at) => at.after(GIVEN_UP_TIME) < now,
+        }
+    }
+
     /// The bytes of one of its pages' sector.
     fn sector(&self, page: u32) -> &[u8] {
         let at = (page % SECTORS_PER_BLOCK) as usize * PAGE_SECTOR_BYTES;
@@ -69,10 +97,19 @@ pub(crate) enum Lookup<'a> {
 
 /// See the module.
 pub(crate) struct SectorCache {
-    slots: Vec<Slot>,
-    by_block: FxHashMap<u32, u32>,
+    raw: Clock<Slot>,
+    /// The number of pinned blocks.
+    pinned: usize,
+    /// The unpinned raw blocks that are kept in any case.
     capacity: usize,
-    hand: usize,
+    compressed: Clock<Compressed>,
+    compressed_bytes: usize,
+    budget: usize,
+    /// The last sector that was restored from a compressed block, and its page.
+    restored: (Option<u32>, [u8; PAGE_SECTOR_BYTES]),
+    /// The new blocks that have asked for admission.
+    candidates: u64,
+    salt: u32,
     /// The time of the current event.
     pub(crate) now: Time,
     /// Set during the lookups of a client read.
@@ -83,13 +120,16 @@ pub(crate) struct SectorCache {
 
 impl SectorCache {
     pub(crate) fn new(budget: usize) -> Self {
-        // A block costs its bytes, its slot and its entry in the map.
-        let capacity = (budget / (BLOCK_SIZE + 64)).max(BLOCKS_MIN);
         Self {
-            slots: Vec::new(),
-            by_block: FxHashMap::default(),
-            capacity,
-            hand: 0,
+            raw: Clock::new(),
+            pinned: 0,
+            capacity: BLOCKS_MIN,
+            compressed: Clock::new(),
+            compressed_bytes: 0,
+            budget,
+            restored: (None, [0; PAGE_SECTOR_BYTES]),
+            candidates: 0,
+            salt: 0,
             now: Time(0),
             is_client_read: false,
             hits: 0,
@@ -109,40 +149,42 @@ impl SectorCache {
 
     /// Whether a block is there, and need not be read again.
     pub(crate) fn contains(&self, block: u32) -> bool {
-        let at = self.by_block.get(&block);
-        at.is_some_and(|&at| !self.is_doubted(at))
-    }
-
-    fn is_doubted(&self, at: u32) -> bool {
-        let slot = &self.slots[at as usize];
-        match slot.reading {
-            Reading::Done => false,
-            // Write-back has accepted the verdict.
-            _ if slot.pins > 0 => false,
-            Reading::Failed => !self.is_client_read,
-            Reading::GivenUp(at) => at.after(GIVEN_UP_TIME) < self.now,
+        match self.raw.peek(block) {
+            Some(slot) => !slot.is_doubted(self.now, self.is_client_read),
+            None => self.compressed.peek(block).is_some(),
         }
     }
 
+    /// Whether a block is raw, and all its sectors verify.
+    pub(crate) fn is_intact(&self, block: u32) -> bool {
+        self.raw.peek(block).is_some_and(Slot::is_intact)
+    }
+
     pub(crate) fn sector(&mut self, page: u32) -> Lookup<'_> {
-        let slot = self.by_block.get(&(page / SECTORS_PER_BLOCK)).copied();
-        let Some(slot) = slot.filter(|&at| !self.is_doubted(at)) else {
+        let block = page / SECTORS_PER_BLOCK;
+        if let Some(slot) = self.raw.get(block)
+            && !slot.is_doubted(self.now, self.is_client_read)
+        {
+            self.hits += 1;
+            return match slot.valid & 1 << (page % SECTORS_PER_BLOCK) {
+                0 => Lookup::Corrupt,
+                _ => Lookup::Sector(slot.sector(page)),
+            };
+        }
+        let Some(compressed) = self.compressed.get(block) else {
             self.misses += 1;
             return Lookup::Missing;
         };
         self.hits += 1;
-        let slot = &mut self.slots[slot as usize];
-        slot.recent = true;
-        let index = page % SECTORS_PER_BLOCK;
-        if slot.valid & (1 << index) == 0 {
-            return Lookup::Corrupt;
+        let (last, bytes) = &mut self.restored;
+        if last.replace(page) != Some(page) {
+            compressed.sector(page, self.salt, bytes);
         }
-        Lookup::Sector(slot.sector(page))
+        Lookup::Sector(bytes)
     }
 
     fn slot_of(&self, page: u32) -> Option<&Slot> {
-        let at = self.by_block.get(&(page / SECTORS_PER_BLOCK))?;
-        self.slots.get(*at as usize)
+        self.raw.peek(page / SECTORS_PER_BLOCK)
     }
 
     /// Has the processor fetch what says where a page's sector is.
@@ -152,16 +194,17 @@ impl SectorCache {
         }
     }
 
-    /// Where a page's sector is, whether it verifies or not. That counts as no use of it.
+    /// Where a page's raw sector is, whether it verifies or not. That counts as no use of it.
     pub(crate) fn peek(&self, page: u32) -> Option<&[u8]> {
         Some(self.slot_of(page)?.sector(page))
     }
 
     /// Adds a block that was read; `None` bytes: the device could not read it.
     pub(crate) fn insert(&mut self, block: u32, bytes: Option<&[u8]>, salt: u32) {
-        if self.by_block.contains_key(&block) {
+        if self.raw.peek(block).is_some() || self.compressed.peek(block).is_some() {
             return;
         }
+        self.salt = salt;
         let mut copy = Box::new([0; BLOCK_SIZE]);
         let mut valid = 0;
         if let Some(bytes) = bytes.filter(|b| b.len() == BLOCK_SIZE) {
@@ -175,62 +218,84 @@ impl SectorCache {
             }
         }
         let slot = Slot {
-            block,
             bytes: copy,
             valid,
-            recent: true,
+            was_compressed: false,
             pins: 0,
             reading: match bytes {
                 Some(_) => Reading::Done,
                 None => Reading::Failed,
             },
         };
-        match self.victim() {
-            Some(at) => {
-                self.by_block.remove(&self.slots[at].block);
-                self.slots[at] = slot;
-                self.by_block.insert(block, at as u32);
-            }
-            None => {
-                self.by_block.insert(block, self.slots.len() as u32);
-                self.slots.push(slot);
+        self.shrink();
+        self.raw.insert(block, slot);
+    }
+
+    /// Makes room for one more raw block.
+    fn shrink(&mut self) {
+        const RAW_BYTES: usize = BLOCK_SIZE + OVERHEAD_BYTES;
+        while (self.raw.len() + 1) * RAW_BYTES + self.compressed_bytes > self.budget {
+            if self.raw.len() - self.pinned >= self.capacity
+                && let Some((block, slot)) = self.raw.evict(|slot| slot.pins == 0)
+            {
+                let room = self.budget.saturating_sub(self.capacity * RAW_BYTES);
+                self.candidates += 1;
+                let is_admitted = slot.was_compressed
+                    || self.compressed_bytes + (self.pinned + 1) * RAW_BYTES < room
+                    || (room > 0 && self.candidates.is_multiple_of(ADMISSION_INTERVAL));
+                if is_admitted && slot.is_intact() {
+                    let compressed = Compressed::new(&slot.bytes);
+                    self.compressed_bytes += compressed.len() + OVERHEAD_BYTES;
+                    self.compressed.insert(block, compressed);
+                    self.restored.0 = None;
+                }
+            } else if let Some((_, compressed)) = self.compressed.evict(|_| true) {
+                self.compressed_bytes -= compressed.len() + OVERHEAD_BYTES;
+            } else {
+                return;
             }
         }
     }
 
-    /// Second chance over what is not pinned; `None`: grow.
-    fn victim(&mut self) -> Option<usize> {
-        if self.slots.len() < self.capacity {
-            return None;
-        }
-        for _ in 0..2 * self.slots.len() {
-            self.hand = (self.hand + 1) % self.slots.len();
-            let slot = &mut self.slots[self.hand];
-            if slot.pins == 0 && !slot.recent {
-                return Some(self.hand);
+    /// Keeps a block raw until it is unpinned. Returns false if it must be read first.
+    pub(crate) fn pin(&mut self, block: u32) -> bool {
+        if let Some(compressed) = self.compressed.remove(block) {
+            self.compressed_bytes -= compressed.len() + OVERHEAD_BYTES;
+            if let Some(bytes) = compressed.expand(block, self.salt) {
+                let slot = Slot {
+                    bytes,
+                    valid: u8::MAX,
+                    was_compressed: true,
+                    pins: 0,
+                    reading: Reading::Done,
+                };
+                self.shrink();
+                self.raw.insert(block, slot);
             }
-            slot.recent = false;
         }
-        None
-    }
-
-    pub(crate) fn pin(&mut self, block: u32) {
-        if let Some(&at) = self.by_block.get(&block) {
-            self.slots[at as usize].pins += 1;
-        }
+        let Some(slot) = self.raw.get(block) else {
+            return false;
+        };
+        self.pinned += usize::from(slot.pins == 0);
+        slot.pins += 1;
+        true
     }
 
     pub(crate) fn unpin(&mut self, block: u32) {
-        if let Some(&at) = self.by_block.get(&block) {
-            let slot = &mut self.slots[at as usize];
-            slot.pins = slot.pins.saturating_sub(1);
+        if let Some(slot) = self.raw.get(block).filter(|slot| slot.pins > 0) {
+            slot.pins -= 1;
+            self.pinned -= usize::from(slot.pins == 0);
         }
     }
 
-    /// Replaces a sector of a block that is present.
+    /// Replaces a sector of a pinned block.
     pub(crate) fn update(&mut self, sector: &Sector, salt: u32) {
-        if let Some(&at) = self.by_block.get(&(sector.physical() / SECTORS_PER_BLOCK)) {
-            let slot = &mut self.slots[at as usize];
+        let slot = self.raw.get(sector.physical() / SECTORS_PER_BLOCK);
+        invariant!(
+            slot.as_ref().is_some_and(|slot| slot.pins > 0),
+            "a changed sector is pinned"
+        );
+        if let Some(slot) = slot {
             let index = sector.physical() % SECTORS_PER_BLOCK;
             let at = index as usize * PAGE_SECTOR_BYTES;
             sector.encode_into(&mut slot.bytes[at..at + PAGE_SECTOR_BYTES], salt);
@@ -241,33 +306,27 @@ impl SectorCache {
 
     /// Records that an unreadable block is lost.
     pub(crate) fn give_up(&mut self, block: u32) {
-        if let Some(&at) = self.by_block.get(&block)
-            && self.slots[at as usize].reading != Reading::Done
+        if let Some(slot) = self
+            .raw
+            .get(block)
+            .filter(|slot| slot.reading != Reading::Done)
         {
-            self.slots[at as usize].reading = Reading::GivenUp(self.now);
+            slot.reading = Reading::GivenUp(self.now);
         }
     }
 
     /// Forgets a block that could not be read, so that it is tried again before it is overwritten.
     pub(crate) fn forget_unread(&mut self, block: u32) {
-        let Some(&at) = self.by_block.get(&block) else {
-            return;
-        };
-        let slot = &self.slots[at as usize];
-        if slot.reading != Reading::Done && slot.pins == 0 {
-            self.by_block.remove(&block);
-            self.slots.swap_remove(at as usize);
-            if let Some(moved) = self.slots.get(at as usize) {
-                self.by_block.insert(moved.block, at);
-            }
+        if (self.raw.peek(block))
+            .is_some_and(|slot| slot.reading != Reading::Done && slot.pins == 0)
+        {
+            self.raw.remove(block);
         }
     }
 
-    /// The bytes of a block that is present, to be written.
+    /// The bytes of a raw block, to be written.
     pub(crate) fn bytes(&self, block: u32) -> Option<&[u8]> {
-        self.by_block
-            .get(&block)
-            .map(|&at| &self.slots[at as usize].bytes[..])
+        self.raw.peek(block).map(|slot| &slot.bytes[..])
     }
 
     /// The verified sector of a page, or `None` if it is corrupt. An error is the sector block to load.
@@ -359,7 +418,64 @@ impl SectorCache {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_platform::sim::Rng;
+    use ashlar_proto::ids::{ChunkIndex, Version, VolumeId};
+
     use super::*;
+    use crate::format::PageState;
+
+    /// A page of a 64 GiB volume that was overwritten four times at random.
+    fn aged(physical: u32, rng: &mut Rng) -> Sector {
+        Sector::Page(PageSector {
+            state: PageState::Owned,
+            replica: 1,
+            volume: VolumeId([1; 16]),
+            chunk: ChunkIndex(rng.below(1 << 14) as u32),
+            blocks: std::array::from_fn(|_| PageBlock {
+                version: Version::new(2, rng.below(1 << 26)),
+                checksum: rng.below(1 << 32) as u32,
+                state: StoredState::Data,
+            }),
+            ..PageSector::free(physical, rng.below(1 << 26))
+        })
+    }
+
+    /// 64 GiB of data and 128 MiB of cache, at a scale of 1 to 128.
+    #[test]
+    fn a_cache_of_a_quarter_of_the_sectors_serves_four_in_five_lookups() {
+        const PAGES: u32 = 8192;
+        let mut cache = SectorCache {
+            budget: 1 << 20,
+            ..SectorCache::tiny(BLOCKS_MIN / 128)
+        };
+        let (mut rng, mut disk) = (Rng::new(1), vec![[0; PAGE_SECTOR_BYTES]; PAGES as usize]);
+        for (page, bytes) in (0..).zip(&mut disk) {
+            aged(page, &mut rng).encode_into(bytes, 3);
+        }
+        let mut misses = 0;
+        for lookup in 0..20_000 {
+            let page = rng.below(PAGES.into()) as u32;
+            let (block, first) = (page / 8, page as usize / 8 * 8);
+            if !cache.contains(block) {
+                misses += u32::from(lookup >= 10_000);
+                cache.insert(block, Some(disk[first..first + 8].as_flattened()), 3);
+            }
+            assert_eq!(cache.verified(page), Ok(Some(&disk[page as usize][..])));
+            if lookup % 16 == 0 {
+                let sector = aged(page, &mut rng);
+                sector.encode_into(&mut disk[page as usize], 3);
+                assert!(cache.pin(block));
+                cache.update(&sector, 3);
+                assert_eq!(
+                    cache.bytes(block),
+                    Some(disk[first..first + 8].as_flattened())
+                );
+                cache.unpin(block);
+            }
+            assert!(cache.raw.len() * BLOCK_SIZE + cache.compressed_bytes <= cache.budget);
+        }
+        assert!(misses <= 2000, "{misses}");
+    }
 
     #[test]
     fn pinned_blocks_stay_and_others_make_room() {
@@ -374,7 +490,7 @@ mod tests {
             c.insert(block, Some(&bytes), 3);
         }
         assert!(matches!(c.sector(7), Lookup::Sector(_)));
-        assert!(c.slots.len() <= c.capacity);
+        assert!(c.raw.len() <= c.capacity + 1);
         assert!(
             matches!(c.sector(8 * 2999), Lookup::Corrupt),
             "sectors of other pages do not verify"

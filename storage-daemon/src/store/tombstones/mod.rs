@@ -322,7 +322,7 @@ impl TombstoneTable {
 }
 
 fn is_share_filling(contents: &Contents) -> bool {
-    contents.index.logged_tombstones > logged_tombstones_max(&contents.wal) / 2
+    contents.index.logged_tombstones() > logged_tombstones_max(&contents.wal) / 2
 }
 
 /// The stored tombstones of some spans from a cursor on, and the cursor after them. A step has at

@@ -39,7 +39,7 @@ pub(super) fn apply_trim(
         return Stop::Done;
     }
     if contents.table.is_starved()
-        && contents.index.logged_tombstones > logged_tombstones_max(&contents.wal) / 4 * 3
+        && contents.index.logged_tombstones() > logged_tombstones_max(&contents.wal) / 4 * 3
         && !frees_page(replica, trim)
     {
         return Stop::OutOfPages;
@@ -91,7 +91,7 @@ pub(super) fn join_pulled_tombstones<'a>(
     chunk: ChunkIndex,
     applied: impl Iterator<Item = &'a PullBlock>,
 ) {
-    if !contents.stores_tombstones() || contents.index.tombstones == 0 {
+    if !contents.stores_tombstones() || contents.index.tombstones() == 0 {
         return;
     }
     let data: Vec<&PullBlock> = applied.filter(|b| b.state == BlockState::Data).collect();

@@ -38,6 +38,10 @@ const TRIMS_MAX: u64 = 16 * 1024;
 /// Bytes of one buffer that data of an open batch are copied to.
 const DATA_BUFFER_BYTES: usize = 128 * 1024;
 
+/// A batch with so many data records takes no further write. A pass takes whole batches, and a hard
+/// disk needs over a second for this one (Q6).
+const DATA_RECORDS_MAX: u32 = 64;
+
 /// Maximum zero-copy buffers per batch: 1 MiB of single blocks.
 const PIECES_MAX: usize = 256;
 
@@ -71,6 +75,7 @@ impl BatchInfo {
 struct OpenBatch {
     records: Vec<Record>,
     record_bytes: usize,
+    data_records: u32,
     /// Data in order, as they arrived or copied together.
     data: SmallVec<[Bytes; 4]>,
     /// The copy buffer, which follows `data`.
@@ -118,6 +123,8 @@ struct Submission {
 pub(crate) struct Wal {
     pub(crate) bytes: u64,
     pub(crate) reserve: u64,
+    /// Bytes that stay free for the writes that arrive during a sweep.
+    pub(crate) headroom: u64,
     batches: VecDeque<BatchInfo>,
     head: u64,
     used: u64,
@@ -150,6 +157,7 @@ impl Wal {
         Self {
             bytes,
             reserve: bytes / 4,
+            headroom: 0,
             batches: VecDeque::new(),
             head: 0,
             used: 0,
@@ -192,7 +200,8 @@ impl Wal {
     /// Whether a client request of this size fits the open batch.
     pub(crate) fn admits(&self, record_bytes: usize, data_blocks: u32, batch_max: usize) -> bool {
         let total = self.open.total_with(record_bytes, data_blocks);
-        let large = total > batch_max as u64;
+        let large = total > batch_max as u64
+            || (data_blocks > 0 && self.open.data_records >= DATA_RECORDS_MAX);
         let full = self.open.record_bytes + record_bytes > RECORD_BYTES_MAX;
         if (large && self.open.data_blocks > 0) || (full && !self.open.records.is_empty()) {
             return false;
@@ -217,6 +226,8 @@ impl Wal {
     /// Adds a record without data; it is in the open batch, whose sequence is `next_sequence`.
     pub(crate) fn push(&mut self, record: Record) {
         self.open.record_bytes += record.encoded_bytes();
+        self.open.data_records += u32::from(record.data_blocks() > 0);
+        self.close_wanted |= self.open.data_records >= DATA_RECORDS_MAX;
         self.open.records.push(record);
     }
 
@@ -379,6 +390,19 @@ impl Wal {
         );
     }
 
+    /// The newest batch that will ask for a sync once it is in the page cache, or 0.
+    pub(crate) fn imminent_commit(&self) -> u64 {
+        let commits = |acks: &[Ack]| acks.iter().any(|ack| ack.durable);
+        if self.durable < self.last_sequence && commits(&self.open.acks) {
+            return self.next_sequence;
+        }
+        let flight = self
+            .flights
+            .iter()
+            .rfind(|f| !f.durable && commits(&f.acks));
+        flight.map_or(0, |flight| flight.sequence)
+    }
+
     /// The highest claim of any batch, durable or not.
     fn claimed(&self) -> u64 {
         self.claims.back().map_or(self.marker, |&(_, claim)| claim)
@@ -408,6 +432,7 @@ impl Wal {
 
     /// Frees batches up to and including `sequence`.
     pub(crate) fn free_to(&mut self, sequence: u64) {
+        invariant!(sequence <= self.marker, "the tail stays behind the marker");
         while self.batches.front().is_some_and(|b| b.sequence <= sequence) {
             if let Some(b) = self.batches.pop_front() {
                 self.used -= b.used;
@@ -427,6 +452,12 @@ impl Wal {
     #[inline]
     pub(crate) fn used(&self) -> u64 {
         self.used
+    }
+
+    /// The bytes by which write-back is paced.
+    #[inline]
+    pub(crate) fn backlog(&self) -> u64 {
+        self.used + self.headroom
     }
 
     /// Number of staged pages that records reference.

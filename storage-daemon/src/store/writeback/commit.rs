@@ -7,7 +7,8 @@
 use ashlar_platform::planted::{PlantedBug, planted};
 
 use super::budget::TickBudget;
-use super::{Outcome, Pass};
+use super::sweep::steps::{mark_copied, mark_settled};
+use super::{Kind, Outcome, Pass};
 use crate::store::contents::Contents;
 use crate::store::device::Device;
 
@@ -32,9 +33,13 @@ impl Pass {
             let has_one = self.outcomes.front().is_some_and(|o| o.key == key);
             let outcome = has_one.then(|| self.outcomes.pop_front()).flatten();
             let has_home = outcome.as_ref().is_some_and(Outcome::has_home);
-            contents
-                .index
-                .settle(key, plan, has_home, &mut contents.allocator);
+            let index = &mut contents.index;
+            match self.kind {
+                Kind::Free => index.retire(key, plan, has_home, &mut contents.allocator),
+                Kind::Copy => self.swept.extend(mark_copied(index, key, plan)),
+                Kind::Settle if has_home => mark_settled(index, key),
+                Kind::Settle => {}
+            }
             if let Some(outcome) = outcome {
                 apply_outcome(contents, outcome);
             }
@@ -43,7 +48,7 @@ impl Pass {
         true
     }
 
-    /// Releases the pass's tombstones, pages, pins and WAL space.
+    /// Releases the pass's tombstones, pages and WAL space.
     pub(super) fn finish(
         &self,
         device: &mut Device,
@@ -61,9 +66,6 @@ impl Pass {
         }
         for page in self.dead.iter().chain(&self.orphans) {
             contents.allocator.release(*page);
-        }
-        for &block in &self.pinned {
-            contents.cache.unpin(block);
         }
         TombstoneTable::on_pass_finished(contents);
         contents.wal.free_to(self.end);

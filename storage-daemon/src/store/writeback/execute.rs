@@ -6,11 +6,14 @@
 //! - Unreadable WAL data or page metadata is marked bad only after the verdict of `Rereads`.
 
 use ashlar_platform::disk::{DiskCommand, Persistence};
+use ashlar_platform::invariant;
+use ashlar_platform::mutants::Mutant;
 use ashlar_proto::ids::BLOCK_SIZE;
 use smallvec::SmallVec;
 
 use super::policy::{paused_until, queue_depth};
-use super::{Pass, Stage, WalRead};
+use super::sweep::{GAP_BLOCKS_MAX, steps::has_intact_sector};
+use super::{Kind, Pass, Stage, WalRead};
 use crate::format::PAGE_SECTOR_BYTES;
 use crate::store::api::StoreCommand;
 use crate::store::contents::Contents;
@@ -26,10 +29,11 @@ use crate::store::wal::Wal;
 /// cost a device notification per write.
 const REFILL_WRITES: u32 = 12;
 
-/// Maximum sectors per write.
-const SECTORS_MAX: u32 = 64;
+/// Maximum sector blocks per request of a pass, and of a sweep.
+const RUN_BLOCKS_MAX: u32 = 8;
+const SWEEP_RUN_BLOCKS_MAX: u32 = 64;
 
-/// Maximum sector reads in flight.
+/// No sector read starts while so many blocks are being read.
 const READS_IN_FLIGHT_MAX: usize = 32;
 
 /// Maximum size of a WAL read.
@@ -73,22 +77,50 @@ impl Pass {
     ) {
         self.read_wal(load, device, &contents.wal, out);
         while self.missing.len() < READS_IN_FLIGHT_MAX + device.rereads.waiting()
-            && let Some(block) = self.to_load.pop()
+            && let Some(first) = self.to_load.pop()
         {
-            contents.cache.forget_unread(block);
-            if contents.cache.contains(block) {
-                contents.cache.pin(block);
-                self.pinned.push(block);
-            } else {
-                loader.load(device, &contents.cache, block, out);
-                self.missing.insert(block);
+            let (limit, mut end) = (self.run_limit(device, first), first + 1);
+            let gap = self.gap_max();
+            while let Some(next) =
+                (self.to_load).pop_if(|next| (end..limit.min(end + gap + 1)).contains(next))
+            {
+                end = next + 1;
             }
+            for block in first..end {
+                contents.cache.forget_unread(block);
+                if contents.cache.pin(block) {
+                    self.pinned.push(block);
+                } else {
+                    self.missing.insert(block);
+                }
+            }
+            self.requests += u32::from(self.missing.range(first..end).next().is_some());
+            loader.load_run(device, &contents.cache, first..end, out);
         }
         let loaded = self.missing.is_empty() && self.to_load.is_empty();
         if loaded && self.unread.is_empty() && self.outstanding == 0 {
             self.reads.sort_by_key(|r| (r.offset, r.length));
             self.stage = Stage::Write;
         }
+    }
+
+    /// The unchanged sector blocks that a run may span at a time.
+    fn gap_max(&self) -> u32 {
+        if self.kind == Kind::Settle {
+            GAP_BLOCKS_MAX
+        } else {
+            0
+        }
+    }
+
+    /// The end of the longest run from this sector block.
+    fn run_limit(&self, device: &Device, first: u32) -> u32 {
+        let max = match self.kind {
+            Kind::Settle => SWEEP_RUN_BLOCKS_MAX,
+            Kind::Free | Kind::Copy => RUN_BLOCKS_MAX,
+        };
+        let contiguous = device.geometry.contiguous_from(first * SECTORS_PER_BLOCK);
+        first + (contiguous / SECTORS_PER_BLOCK).clamp(1, max)
     }
 
     /// Reads the WAL at a limited depth. Reading it all at once would occupy the device or CPUs for
@@ -114,10 +146,15 @@ impl Pass {
         if self.stage == Stage::Sectors {
             return self.build_sector_write(device, contents);
         }
-        let pages = std::mem::take(&mut self.pages);
+        let mut pages = std::mem::take(&mut self.pages);
         let next = pages
-            .get(self.built)
-            .map(|(key, plan)| self.build_page(device, contents, key, plan));
+            .get_mut(self.built)
+            .map(|(key, plan)| match self.kind {
+                Kind::Copy => self.copy_page(device, &contents.index, key, plan),
+                Kind::Settle if !has_intact_sector(contents, key) => {}
+                Kind::Free if plan.is_settled => {}
+                Kind::Free | Kind::Settle => self.build_page(device, contents, key, plan),
+            });
         self.pages = pages;
         self.built += usize::from(next.is_some());
         next.is_some()
@@ -129,23 +166,26 @@ impl Pass {
             return false;
         };
         // Whole blocks: single sectors are slower, even on a device that accepts them.
-        let block_end = |page: u32| (page + 1).next_multiple_of(SECTORS_PER_BLOCK);
-        let mut run = block_end(first) - SECTORS_PER_BLOCK..block_end(first);
-        let limit = run
-            .start
-            .saturating_add(device.geometry.contiguous_from(run.start).min(SECTORS_MAX))
-            .max(run.end);
-        while let Some(end) = self.dirty.first().map(|page| block_end(*page))
-            && end <= limit.min(run.end.saturating_add(SECTORS_PER_BLOCK))
+        let first = first / SECTORS_PER_BLOCK;
+        let (limit, mut end) = (self.run_limit(device, first), first + 1);
+        let may_span =
+            |block| contents.cache.is_intact(block) || Mutant::WritesUnreadGap.is_active();
+        while let Some(next) = self.dirty.first().map(|page| page / SECTORS_PER_BLOCK)
+            && next < limit.min(end + self.gap_max() + 1)
+            && (end..next).all(may_span)
         {
-            run.end = end;
+            end = next + 1;
             self.dirty.pop_first();
         }
+        let run = first * SECTORS_PER_BLOCK..end * SECTORS_PER_BLOCK;
         let mut copy = contents.wal.buffer(run.len() * PAGE_SECTOR_BYTES);
-        // The pass has pinned them all.
         for sector in run.clone().map_while(|page| contents.cache.peek(page)) {
             copy.extend_from_slice(sector);
         }
+        invariant!(
+            copy.len() == run.len() * PAGE_SECTOR_BYTES,
+            "the sectors of a run are cached"
+        );
         self.writes.push_back((
             device.geometry.sector_offset(run.start),
             SmallVec::from_iter([copy.freeze()]),
@@ -174,6 +214,7 @@ impl Pass {
                 return;
             };
             self.outstanding += 1;
+            self.requests += 1;
             let token = device.io.token(IoOwner::WriteBackWrite);
             out.push(StoreCommand::Disk(DiskCommand::Write {
                 until: Persistence::Device,

@@ -5,7 +5,8 @@
 //!      -> Wait -> Sync -> Tail -> Commit
 //! ```
 //!
-//! `Marker` and `MarkerSync` are skipped if a durable marker already covers the batches.
+//! `Marker` and `MarkerSync` are skipped if a durable marker already covers the batches. The steps of
+//! a sweep are passes of other [`Kind`]s, which run some of these stages and free nothing.
 //!
 //! Invariants:
 //! - Only batches covered by a durable marker are written back. Otherwise recovery could discard a
@@ -26,12 +27,16 @@ pub(super) mod policy;
 mod purge;
 mod repair;
 mod rewrite;
+mod size;
+mod sweep;
 mod tombstones;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
 use ashlar_platform::clock::Time;
+use ashlar_platform::invariant;
+use ashlar_platform::mutants::Mutant;
 use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{BLOCK_SIZE, Version};
 use bytes::Bytes;
@@ -55,7 +60,20 @@ use crate::store::space::reclaim::Reclaimer;
 use budget::TickBudget;
 use execute::submit_wal_read;
 use page_plans::Plans;
-use policy::{Run, next_run, paused_until, wal_is_filling};
+use policy::{Run, holds_many_pages, next_run, paused_until, wal_is_filling};
+use size::{PAGE_COST, PassSize};
+use sweep::Sweep;
+
+/// What a pass does.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Kind {
+    /// Writes back the oldest batches, and frees them.
+    Free,
+    /// Writes the data of plain blocks (P3). `Commit` follows `Write`.
+    Copy,
+    /// Writes their sectors (P4).
+    Settle,
+}
 
 /// The stage of a pass.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -118,14 +136,21 @@ impl Outcome {
 
 /// One write-back pass.
 struct Pass {
-    /// Last batch that it frees.
+    kind: Kind,
+    /// Its device requests so far, apart from reads of the WAL.
+    requests: u32,
+    /// The pages that a step has copied or is to settle, with their physical numbers.
+    swept: Vec<(u32, PageKey)>,
+    /// The pages and other records of a copy step that are not plain.
+    left_to_passes: usize,
+    /// Its last batch.
     end: u64,
-    /// WAL bytes that it frees.
+    /// WAL bytes of its batches.
     wal_bytes: u64,
     /// Last batch that may have superseded something in the run.
     wait: u64,
     stage: Stage,
-    /// Number of batches planned.
+    /// The position of the next batch to plan, or of the next page to settle.
     planned: usize,
     /// Highest version in their staged pages, which `home_highest` does not cover yet.
     adopted: Version,
@@ -168,18 +193,20 @@ struct Pass {
 }
 
 impl Pass {
-    fn new(
-        Run {
+    fn new(kind: Kind, run: Run) -> Self {
+        let Run {
             end,
             wal_bytes,
             pages,
-        }: Run,
-        may_pack: bool,
-    ) -> Self {
+        } = run;
         Self {
+            kind,
+            requests: 0,
+            swept: Vec::new(),
+            left_to_passes: 0,
             end,
             wal_bytes,
-            may_pack,
+            may_pack: false,
             new_packs: BTreeSet::new(),
             has_packs: false,
             intent: None,
@@ -218,6 +245,7 @@ impl Pass {
         self.issue_writes(load, device, contents, out);
         match (self.outstanding, self.writes.is_empty()) {
             (0, true) if self.stage == Stage::Sectors => self.stage = Stage::Wait,
+            (0, true) if self.kind == Kind::Copy => self.stage = Stage::Commit,
             (0, true) => {
                 if self.has_packs {
                     self.wait = contents.wal.newest_sequence();
@@ -247,12 +275,14 @@ impl Pass {
             Stage::Tail => self.stage = Stage::Commit,
             Stage::Sync => {
                 self.stage = Stage::Tail;
-                if let Some(b) = contents.wal.batch(self.end) {
-                    device.superblock.tail_offset = b.end();
-                    device.superblock.tail_sequence = b.sequence;
-                    device.superblock.tail_chain = b.chain;
+                if self.kind == Kind::Free || Mutant::SettleMovesTail.is_active() {
+                    if let Some(b) = contents.wal.batch(self.end) {
+                        device.superblock.tail_offset = b.end();
+                        device.superblock.tail_sequence = b.sequence;
+                        device.superblock.tail_chain = b.chain;
+                    }
+                    device.superblock.tombstones = contents.table.root();
                 }
-                device.superblock.tombstones = contents.table.root();
                 // The sectors are durable, so the intent has become fact.
                 if let Some(root) = &mut device.superblock.checkpoint {
                     root.intent_frames = 0;
@@ -269,16 +299,21 @@ impl Pass {
     fn completion(&self) -> f64 {
         let part = |done: usize, all: usize| done.min(all) as f64 / all.max(1) as f64;
         let pages = self.pages.len();
+        let (reads, data, sectors) = match self.kind {
+            Kind::Free => (0.15, 0.55, 0.3),
+            Kind::Copy => (0.05, 0.95, 0.0),
+            Kind::Settle => (0.5, 0.0, 0.5),
+        };
         match self.stage {
             Stage::Plan | Stage::Marker | Stage::MarkerSync | Stage::Place => 0.0,
             Stage::Load => {
                 let done = self.unread.start as usize + self.pinned.len();
-                0.15 * part(done, done + self.unread.len() + self.to_load.len())
+                reads * part(done, done + self.unread.len() + self.to_load.len())
             }
             Stage::Write | Stage::Intent | Stage::IntentSync => {
-                0.15 + 0.55 * part(self.built, pages)
+                reads + data * part(self.built, pages)
             }
-            Stage::Sectors => 1.0 - 0.3 * part(self.dirty.len(), pages),
+            Stage::Sectors => 1.0 - sectors * part(self.dirty.len(), pages),
             Stage::Wait | Stage::Sync | Stage::Tail | Stage::Commit => 1.0,
         }
     }
@@ -303,6 +338,10 @@ pub(crate) struct WriteBack {
     /// WAL bytes that finished passes have freed.
     freed_bytes: u64,
     budget: TickBudget,
+    size: PassSize,
+    sweep: Option<Sweep>,
+    /// Sweeps run however little data there is.
+    pub(super) always_sweeps: bool,
 }
 
 impl WriteBack {
@@ -315,11 +354,21 @@ impl WriteBack {
         self.count
     }
 
-    /// The WAL bytes freed so far, and the running pass's progress towards freeing more.
+    /// The WAL bytes freed so far, and the progress of the sweep and the pass towards freeing more.
     pub(crate) fn wal_progress(&self) -> (u64, u64) {
-        let pass = self.active.as_ref();
-        let advanced = pass.map_or(0.0, |pass| pass.wal_bytes as f64 * pass.completion());
-        (self.freed_bytes, advanced as u64)
+        let sweep = self.sweep.as_ref();
+        let advanced = self.active.as_ref().map_or(0.0, |pass| {
+            let freed = if pass.kind == Kind::Free {
+                pass.wal_bytes
+            } else {
+                0
+            };
+            (freed as f64 + sweep.map_or(0.0, |sweep| sweep.gain(pass))) * pass.completion()
+        });
+        (
+            self.freed_bytes,
+            sweep.map_or(0, Sweep::done_bytes) + advanced as u64,
+        )
     }
 
     /// Whether the pass waits for this sector block.
@@ -350,12 +399,18 @@ impl WriteBack {
         &mut self,
         load: Load,
         device: &mut Device,
-        contents: &Contents,
+        contents: &mut Contents,
         jobs: &SnapshotJobs,
         reclaimer: &mut Reclaimer,
     ) {
         let Some(front) = contents.wal.batches().front().map(|b| b.sequence) else {
             return;
+        };
+        let sweeps = self.always_sweeps || sweep::pays_off(contents, &self.size);
+        contents.wal.headroom = match &self.sweep {
+            Some(sweep) => sweep::bytes_max(&contents.wal).saturating_sub(sweep.done_bytes()),
+            None if sweeps => sweep::bytes_max(&contents.wal),
+            None => 0,
         };
         let stuck = load.updates_queued
             && (contents.wal.used() > contents.wal.bytes / 4
@@ -391,10 +446,36 @@ impl WriteBack {
         }
         reclaimer.on_pass_started(device.now, contents, front);
         self.count += 1;
-        self.active = Some(Box::new(Pass::new(
-            next_run(&device.config, contents),
-            place::may_pack(contents),
-        )));
+        self.size.on_started(device.now);
+        let is_awaited = stuck
+            || requested
+            || load.out_of_pages
+            || reclaimer.is_due(device.now, contents, front)
+            || holds_many_pages(&device.config, contents);
+        if sweeps && !is_awaited && self.sweep.is_none() {
+            let blocks_min = if self.always_sweeps {
+                0
+            } else {
+                self.size.pages()
+            };
+            self.sweep = Sweep::start(contents, blocks_min);
+        }
+        let sweep = self.sweep.as_mut().filter(|_| !is_awaited);
+        let step = sweep.and_then(|sweep| sweep.next_step(&device.config, contents, &self.size));
+        self.active = Some(Box::new(
+            step.unwrap_or_else(|| self.freeing_pass(device, contents)),
+        ));
+    }
+
+    /// A pass over the oldest batches. It ends where a sweep does, to leave the rest to the next one.
+    fn freeing_pass(&self, device: &Device, contents: &Contents) -> Pass {
+        let swept = self.sweep.as_ref().and_then(Sweep::remainder);
+        let (last, page_cost) = swept.unwrap_or((contents.wal.durable(), PAGE_COST));
+        let run = next_run(&device.config, contents, (0, last), page_cost, &self.size);
+        Pass {
+            may_pack: place::may_pack(contents),
+            ..Pass::new(Kind::Free, run)
+        }
     }
 
     /// Runs the pass until it has to wait.
@@ -414,7 +495,13 @@ impl WriteBack {
             let stage = pass.stage;
             let is_logged = contents.wal.completed() >= pass.wait;
             match stage {
-                Stage::Plan => pass.plan(load, device, contents, &mut self.budget, out),
+                Stage::Plan => match pass.kind {
+                    Kind::Free => pass.plan(load, device, contents, &mut self.budget, out),
+                    Kind::Copy => pass.plan_copy(load, device, contents, &mut self.budget),
+                    Kind::Settle => {
+                        pass.plan_settle(load, device, &contents.index, &mut self.budget)
+                    }
+                },
                 Stage::Marker if is_logged => pass.sync(device, contents, Stage::MarkerSync),
                 Stage::Place if pass.place_pages(load, device, contents, &mut self.budget) => {
                     pass.plan_loading();
@@ -499,8 +586,11 @@ impl WriteBack {
         if let Some(pass) = self.active.as_mut()
             && pass.missing.remove(&block)
         {
-            cache.pin(block);
-            pass.pinned.push(block);
+            if cache.pin(block) {
+                pass.pinned.push(block);
+            } else {
+                pass.to_load.push(block);
+            }
         }
     }
 
@@ -517,7 +607,7 @@ impl WriteBack {
         }
     }
 
-    /// Continues the commit stage. Returns true when the pass has finished and freed its WAL space.
+    /// Continues the commit stage. Returns true when the pass has finished.
     #[inline]
     pub(super) fn commit(
         &mut self,
@@ -533,17 +623,28 @@ impl WriteBack {
             self.active = Some(pass);
             return false;
         }
-        pass.finish(device, contents, reclaimer);
-        self.freed_bytes += pass.wal_bytes;
+        for &block in &pass.pinned {
+            contents.cache.unpin(block);
+        }
+        if pass.kind == Kind::Free {
+            pass.finish(device, contents, reclaimer);
+            self.freed_bytes += pass.wal_bytes;
+        }
+        invariant!(
+            contents.index.rewrites.is_empty(),
+            "a pass commits every page that it rewrites"
+        );
+        self.size.on_finished(device.now, pass.requests);
+        self.sweep.take_if(|sweep| sweep.on_finished(&pass));
         true
     }
 
     /// When paused or deferred work resumes.
     #[inline]
     pub(super) fn deadline(&self, load: Load, device: &Device) -> Option<Time> {
-        let next_tick = self.budget.is_deferred().then_some(device.now);
-        let deadline = paused_until(load, device).or(next_tick);
-        deadline.filter(|_| !self.is_idle())
+        let commits = self.active.as_ref()?.stage == Stage::Commit;
+        let next_tick = (commits || self.budget.is_deferred()).then_some(device.now);
+        paused_until(load, device).or(next_tick)
     }
 }
 

@@ -21,6 +21,8 @@ pub(crate) enum BlockPlan {
         version: Version,
         checksum: u32,
     },
+    /// Data that a sweep has put in the data page.
+    Copied { version: Version, checksum: u32 },
     /// Nothing.
     Erased,
     /// Known bad.
@@ -51,6 +53,8 @@ pub(crate) struct PagePlan {
     pub(crate) allocated: Option<u32>,
     /// The new pack slots that it gets instead.
     pub(crate) slots: Fragments,
+    /// It needs no I/O (P5).
+    pub(crate) is_settled: bool,
 }
 
 impl PagePlan {

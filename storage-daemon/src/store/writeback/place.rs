@@ -6,9 +6,10 @@
 
 use std::collections::BTreeSet;
 
-use super::Pass;
 use super::budget::TickBudget;
 use super::page_plans::{BlockPlan, PagePlan};
+use super::sweep::steps::apply_marks;
+use super::{Kind, Pass};
 use crate::format::{Fragment, bits};
 use crate::store::contents::Contents;
 use crate::store::device::Device;
@@ -46,12 +47,15 @@ impl Pass {
             if !budget.try_spend(load, device, 1) {
                 return false;
             }
-            if contents
-                .index
-                .pages
-                .get(&key)
-                .is_some_and(|page| page.allocating)
-            {
+            let logged = contents.index.pages.get(&key);
+            if let Some(page) = logged.filter(|_| self.repairs.is_empty()) {
+                apply_marks(plan, page.marks);
+            }
+            if plan.is_settled {
+                self.placed += 1;
+                continue;
+            }
+            if logged.is_some_and(|page| page.allocating) {
                 let packed = self
                     .may_pack
                     .then(|| allocate_slots(contents, key, plan, &mut self.new_packs))
@@ -72,8 +76,10 @@ impl Pass {
             let pages = pages
                 .chain(plan.adopt.as_ref().map(|a| a.physical))
                 .chain(plan.allocated);
-            self.to_load
-                .extend(pages.map(|page| page / SECTORS_PER_BLOCK));
+            if self.kind != Kind::Copy {
+                self.to_load
+                    .extend(pages.map(|page| page / SECTORS_PER_BLOCK));
+            }
             let offsets = plan.blocks.iter().filter_map(|(_, _, b)| match b {
                 BlockPlan::Data { log_offset, .. } => Some(*log_offset),
                 _ => None,

@@ -180,7 +180,7 @@ impl Pass {
 }
 
 /// Plans the blocks in `range` whose newest state is in `batch`.
-fn plan_blocks(
+pub(super) fn plan_blocks(
     plans: &mut Plans,
     page: PageKey,
     range: Range<u16>,

@@ -3,6 +3,7 @@
 use ashlar_platform::clock::Time;
 use ashlar_proto::ids::{BLOCK_SIZE, BLOCKS_PER_PAGE, BlockRange};
 
+use super::size::PassSize;
 use crate::store::api::StoreConfig;
 use crate::store::contents::Contents;
 use crate::store::device::Device;
@@ -19,7 +20,7 @@ const QUEUE_DEPTH_MIN: u32 = 4;
 
 /// Maximum pages per pass. Staged pages take little WAL space, but each needs a plan in memory. A
 /// lower limit means more syncs and sector writes.
-const PASS_PAGES_MAX: usize = 4096;
+pub(super) const PASS_PAGES_MAX: usize = 4096;
 
 /// Maximum blocks per pass.
 const PASS_BLOCKS_MAX: usize = 16 * 1024;
@@ -64,11 +65,17 @@ fn wal_threshold(config: &StoreConfig, wal: &Wal) -> u64 {
     wal.bytes * u64::from(config.write_back_percent) / 100
 }
 
-/// Whether the WAL is above its threshold. Staged pages take little WAL space, so their number also
-/// counts: against the threshold in blocks, to bound memory, and against the free pages, since the
-/// pages they replace are not yet freed.
+/// Whether the WAL is above its threshold, or holds too many pages.
 #[inline]
 pub(crate) fn wal_is_filling(config: &StoreConfig, contents: &Contents) -> bool {
+    contents.wal.backlog() > wal_threshold(config, &contents.wal)
+        || holds_many_pages(config, contents)
+}
+
+/// Staged pages take little WAL space, so their number also counts: against the threshold in blocks,
+/// to bound memory, and against the free pages, since the pages they replace are not yet freed.
+#[inline]
+pub(super) fn holds_many_pages(config: &StoreConfig, contents: &Contents) -> bool {
     let threshold = wal_threshold(config, &contents.wal);
     let available = contents.allocator.available();
     let free = available.saturating_sub(contents.allocator.reserved());
@@ -83,9 +90,7 @@ pub(crate) fn wal_is_filling(config: &StoreConfig, contents: &Contents) -> bool 
     };
     let is_overreserved =
         contents.index.format.has_packs() && contents.allocator.reserved() > free && may_release();
-    is_overreserved
-        || contents.wal.used() > threshold
-        || contents.wal.pages() > pages.max(PASS_PAGES_MAX as u64)
+    is_overreserved || contents.wal.pages() > pages.max(PASS_PAGES_MAX as u64)
 }
 
 /// When an idle store starts write-back.
@@ -99,7 +104,7 @@ pub(crate) fn write_back_at(device: &Device, contents: &Contents, reclaimer: &Re
     missed.map_or(idle, |at| at.min(idle))
 }
 
-/// The oldest batches, which one pass frees.
+/// The batches of a pass.
 #[derive(Default)]
 pub(super) struct Run {
     /// The last of them.
@@ -109,13 +114,33 @@ pub(super) struct Run {
     pub(super) pages: usize,
 }
 
-/// The run of a new pass.
-pub(super) fn next_run(config: &StoreConfig, Contents { index, wal, .. }: &Contents) -> Run {
+/// The run of a new pass, from the batch at position `first` up to sequence `last` at most. Each
+/// page with data in the WAL costs `page_cost`.
+pub(super) fn next_run(
+    config: &StoreConfig,
+    Contents { index, wal, .. }: &Contents,
+    (first, last): (usize, u64),
+    page_cost: f64,
+    size: &PassSize,
+) -> Run {
     let limit = config.write_back_burst_bytes.min(wal.bytes / 4);
     let mut bytes = 0;
     let (mut pages, mut blocks) = (0, 0);
+    let (mut cost, mut previous) = (0.0, None);
     let mut run = Run::default();
-    for b in wal.batches() {
+    for b in wal.batches().range(first..) {
+        for record in b.records.iter().filter(|r| r.data_blocks() > 0) {
+            let page_of = |block: u16| {
+                (
+                    record.replica,
+                    record.range.chunk,
+                    u32::from(block) / BLOCKS_PER_PAGE,
+                )
+            };
+            let continues = previous.replace(page_of(record.range.end() - 1))
+                == Some(page_of(record.range.first));
+            cost += page_cost * (pages_touched(record.range) - usize::from(continues)) as f64;
+        }
         bytes += b.used;
         pages += pages_in(index, b);
         blocks += b
@@ -124,8 +149,11 @@ pub(super) fn next_run(config: &StoreConfig, Contents { index, wal, .. }: &Conte
             .filter(|r| !r.is_trim())
             .map(|r| usize::from(r.range.count))
             .sum::<usize>();
-        let full = bytes > limit || pages > PASS_PAGES_MAX || blocks > PASS_BLOCKS_MAX;
-        if b.sequence > wal.durable() || (run.end > 0 && full) {
+        let full = bytes > limit
+            || pages > PASS_PAGES_MAX
+            || blocks > PASS_BLOCKS_MAX
+            || cost > size.cost_max();
+        if b.sequence > last || (run.end > 0 && full) {
             break;
         }
         run = Run {
@@ -141,7 +169,7 @@ pub(super) fn next_run(config: &StoreConfig, Contents { index, wal, .. }: &Conte
 pub(crate) fn wal_fill(config: &StoreConfig, wal: &Wal) -> Option<f64> {
     let begins = wal_threshold(config, wal);
     let room = wal.bytes.saturating_sub(wal.reserve + begins).max(1);
-    Some(wal.used().checked_sub(begins)? as f64 / room as f64)
+    Some(wal.backlog().checked_sub(begins)? as f64 / room as f64)
 }
 
 /// The queue depth of write-back, which grows as the WAL fills.
@@ -152,7 +180,7 @@ pub(crate) fn queue_depth(load: Load, config: &StoreConfig, wal: &Wal) -> u32 {
     let begins = wal_threshold(config, wal);
     let ends = wal.bytes.saturating_sub(wal.reserve);
     let room = ends.saturating_sub(begins).max(1);
-    let taken = wal.used().saturating_sub(begins).min(room);
+    let taken = wal.backlog().saturating_sub(begins).min(room);
     let more = u64::from(QUEUE_DEPTH_MAX - QUEUE_DEPTH_MIN) * taken / room;
     QUEUE_DEPTH_MIN + more as u32
 }

@@ -262,6 +262,9 @@ impl Pass {
             draft.slots[at] = slots.iter().copied().find(|f| f.has(index));
             draft.blocks[at] = match what {
                 BlockPlan::Erased => PageBlock::default(),
+                BlockPlan::Copied { version, checksum } => {
+                    block(StoredState::Data, version, checksum)
+                }
                 BlockPlan::Bad { version, checksum } => block(StoredState::Bad, version, checksum),
                 BlockPlan::BadUnversioned { version } => {
                     block(StoredState::BadUnversioned, version, 0)
@@ -290,7 +293,7 @@ impl Pass {
         }
     }
 
-    /// Queues the data writes. Adjacent blocks share one.
+    /// Queues the data writes.
     fn queue_data(&mut self, device: &Device, draft: &mut Draft, home: Option<u32>) {
         for (index, (data, slot)) in (0..).zip(draft.data.iter_mut().zip(draft.slots)) {
             let Some(data) = data.take() else { continue };
@@ -299,13 +302,17 @@ impl Pass {
                 .or(home.map(|physical| (physical, index)));
             let (physical, slot) =
                 place.expect("placement gives every logged block a page or a slot");
-            let offset = device.geometry.block_offset(physical, slot);
-            match self.writes.back_mut() {
-                Some((start, run)) if *start + (run.len() * data.len()) as u64 == offset => {
-                    run.push(data)
-                }
-                _ => self.writes.push_back((offset, smallvec![data])),
+            self.queue_block(device.geometry.block_offset(physical, slot), data);
+        }
+    }
+
+    /// Adjacent blocks share a write.
+    pub(super) fn queue_block(&mut self, offset: u64, data: Bytes) {
+        match self.writes.back_mut() {
+            Some((start, run)) if *start + (run.len() * data.len()) as u64 == offset => {
+                run.push(data)
             }
+            _ => self.writes.push_back((offset, smallvec![data])),
         }
     }
 

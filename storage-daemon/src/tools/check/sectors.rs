@@ -113,7 +113,8 @@ impl<I: Image + ?Sized> Check<'_, I> {
             ));
         }
         // What the log holds may be written back already, and its sector not yet.
-        let verifies = self.data && (self.report.clean || !self.logged.contains(&place));
+        // A sweep leaves data ahead of its sector even across a clean shutdown.
+        let verifies = self.data && !self.logged.contains(&place);
         let mut fingerprint = Fingerprint::default();
         let mut highest = Version::ZERO;
         for (index, block) in blocks {
