@@ -259,7 +259,7 @@ impl Store {
         let coalesce = self
             .jobs
             .coalescer
-            .deadline(self.load(), &self.contents)
+            .paced_deadline(self.load(), &self.device, &self.contents)
             .map(|at| at.max(self.device.now));
         let flatten = self.jobs.flattener.deadline(self.device.now);
         [

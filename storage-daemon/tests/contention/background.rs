@@ -68,7 +68,7 @@ pub fn snapshot(world: &mut World, user: usize) {
     put_layers(world, user);
 }
 
-fn put_layers(world: &mut World, user: usize) {
+pub fn put_layers(world: &mut World, user: usize) {
     let view = &world.volume_of(user).view;
     let (volume, layers) = (view.volume, view.layers.clone());
     world.order(&AdminRequest::PutLayers { volume, layers });

@@ -1,9 +1,10 @@
 //! What commits and snapshots wait for.
 
-use crate::background::snapshot;
+use crate::background::{put_layers, snapshot};
 use crate::device::{Hardware, SATA};
 use crate::load::{Access, COMMITS, Job, Load, SMALL_WRITES};
-use crate::world::{HOSTS, World};
+use crate::volume::Volume;
+use crate::world::{HOSTS, Setup, World};
 use crate::{Figures, MIB, MS};
 
 #[test]
@@ -47,8 +48,11 @@ fn a_journal_commit_takes_three_round_trips_and_two_flushes() {
 }
 
 #[test]
-fn a_snapshot_does_not_wait_for_write_back() {
-    let mut world = World::new(SATA);
+fn a_snapshot_does_not_wait_for_background_work() {
+    let mut world = World::new(Setup {
+        wal_bytes: 256 * MIB,
+        ..SATA.into()
+    });
     let user = world.create_full(HOSTS[0], 256 * MIB, 3);
     world.begin(
         user,
@@ -63,6 +67,8 @@ fn a_snapshot_does_not_wait_for_write_back() {
         let began = world.now;
         snapshot(&mut world, user);
         longest = longest.max(world.now - began);
+        world.change(user, Volume::delete_snapshots);
+        put_layers(&mut world, user);
     }
     let mut figures = Figures::default();
     figures.at_most("longest snapshot, ms", longest as f64 / MS as f64, 30.0);

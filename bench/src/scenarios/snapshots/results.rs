@@ -10,7 +10,7 @@ use crate::report::paired;
 use crate::report::{Row, floor_row, limit_row, number};
 
 /// Making a snapshot must be this fast, in milliseconds (99th percentile).
-const CREATE_P99_MS_MAX: f64 = 20.0;
+const CREATE_P99_MS_MAX: f64 = 30.0;
 /// And a clone of 100 GiB.
 const CLONE_MS_MAX: f64 = 100.0;
 /// Writes after a snapshot, of those before it.

@@ -231,9 +231,13 @@ impl DiskThread {
     /// Serves the disk until it is stopped.
     pub(super) fn run(&mut self, control: &Receiver<Control>) {
         let mut events = Vec::new();
-        self.end_round();
+        let mut is_busy = self.end_round();
         loop {
-            let deadline = self.next_deadline();
+            let deadline = if is_busy {
+                Some(self.now)
+            } else {
+                self.next_deadline()
+            };
             if let Err(error) = self.reactor.wait(deadline, &mut events) {
                 self.record_failure();
                 return self.fail(format!("its reactor failed: {error}"));
@@ -248,24 +252,29 @@ impl DiskThread {
                 self.follow_up();
             }
             self.expire_hellos();
-            self.end_round();
+            is_busy = self.end_round();
             if self.stopped {
                 return self.drain_replies();
             }
         }
     }
 
-    /// Closes the store's batch.
-    fn end_round(&mut self) {
+    /// Closes the store's batch. Returns whether another tick is due at once. It must wait for a look
+    /// at the sockets: coalescing can run from the page cache alone, one step per tick, for a long time.
+    fn end_round(&mut self) -> bool {
         self.now = self.reactor.now();
-        self.step(EngineEvent::Tick);
-        while !self.follow_ups.is_empty() {
+        for _ in 0..2 {
+            self.step(EngineEvent::Tick);
+            if self.follow_ups.is_empty() {
+                return false;
+            }
             self.follow_up();
             // As a rule the batch is written by now, and its answers are all that is left to do.
-            if self.engine.wants_tick() {
-                self.step(EngineEvent::Tick);
+            if !self.engine.wants_tick() {
+                return false;
             }
         }
+        true
     }
 
     fn follow_up(&mut self) {

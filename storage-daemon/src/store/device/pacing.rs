@@ -65,18 +65,24 @@ impl Baseline {
 #[derive(Debug)]
 pub(crate) struct Pacer {
     writes_min: u32,
+    /// The strides of write-back and of the WAL. A device may drain one far faster than the other.
     writes: u32,
+    wal_writes: u32,
+    /// Write-back has asked for more than its stride.
+    was_refused: bool,
     /// Of the one under way.
     left: u32,
     /// Bytes of the log since the last sync began.
     logged: usize,
+    /// Writes that write-back has started since then.
+    taken: u32,
     /// Writes that have completed since then.
     written: usize,
     baseline: Baseline,
     /// Whether the sync in flight is small.
     is_small: bool,
-    /// When the sync in flight began, and whether a whole stride lies before it.
-    sync: (Time, bool),
+    /// When the sync in flight began, and the parts of both strides that it covers.
+    sync: (Time, u32, u32),
     /// The end of the rest, from the first flush after the last write on.
     paused_until: Option<Time>,
 }
@@ -87,12 +93,15 @@ impl Pacer {
         Self {
             writes_min,
             writes: writes_min,
+            wal_writes: writes_min,
+            was_refused: false,
             left: writes_min,
             logged: 0,
+            taken: 0,
             written: 0,
             baseline: Baseline::default(),
             is_small: false,
-            sync: (Time(0), false),
+            sync: (Time(0), 0, 0),
             paused_until: None,
         }
     }
@@ -101,6 +110,8 @@ impl Pacer {
     pub(crate) fn take(&mut self) -> bool {
         let may = self.left > 0;
         self.left -= u32::from(may);
+        self.taken += u32::from(may);
+        self.was_refused |= !may;
         may
     }
 
@@ -116,12 +127,12 @@ impl Pacer {
     }
 
     fn has_logged_all(&self) -> bool {
-        self.logged_writes() >= self.writes as usize
+        self.logged_writes() >= self.wal_writes as usize
     }
 
     /// Of a sync in flight: whether answers wait for its end.
     pub(crate) fn log_is_ahead(&self) -> bool {
-        self.logged_writes() * 2 >= self.writes as usize
+        self.logged_writes() * 2 >= self.wal_writes as usize
     }
 
     pub(crate) fn client_flushes(&mut self, now: Time) {
@@ -147,22 +158,35 @@ impl Pacer {
     }
 
     pub(crate) fn sync_begins(&mut self, now: Time) {
-        self.sync = (now, self.left == 0 || self.has_logged_all());
+        self.sync = (
+            now,
+            std::mem::take(&mut self.taken),
+            self.logged_writes() as u32,
+        );
         self.is_small = self.written > 0 && self.written.max(self.logged_writes()) <= SMALL_WRITES;
         (self.logged, self.written) = (0, 0);
     }
 
     pub(crate) fn sync_ends(&mut self, now: Time) {
-        let (began, is_whole) = self.sync;
+        let (began, written, logged) = self.sync;
         let took = now.since(began);
-        // Where clients flush all the time no stride is ever whole, and one that keeps others waiting has to grow all the same.
-        let was_limit = is_whole || self.log_is_ahead();
-        if was_limit && let Some(baseline) = self.baseline.get() {
-            let next = match took > baseline.saturating_mul(SLOWER_MAX) {
-                true => self.writes / 2,
-                false => self.writes + self.writes.div_ceil(4),
+        let was_refused = std::mem::take(&mut self.was_refused) && written > self.writes / 2;
+        if let Some(baseline) = self.baseline.get() {
+            let is_slow = took > baseline.saturating_mul(SLOWER_MAX);
+            // Flushes cut strides short, so neither change may wait for a whole one.
+            let adjust = |stride: u32, covered: u32, was_limit: bool| {
+                let next = match (is_slow, was_limit) {
+                    (true, _) if was_limit || covered > stride / 4 => stride / 2,
+                    (false, true) => stride + stride.div_ceil(4),
+                    _ => stride,
+                };
+                next.clamp(self.writes_min, WRITES_MAX)
             };
-            self.writes = next.clamp(self.writes_min, WRITES_MAX);
+            let limited_wal = logged >= self.wal_writes || self.log_is_ahead();
+            (self.writes, self.wal_writes) = (
+                adjust(self.writes, written, was_refused),
+                adjust(self.wal_writes, logged, limited_wal),
+            );
         }
         if self.is_small || self.baseline.0.is_empty() {
             self.baseline.record(took);

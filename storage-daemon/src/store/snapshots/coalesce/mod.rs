@@ -99,6 +99,26 @@ impl Coalescer {
             .then_some(self.paused_until)
     }
 
+    /// Like [`Self::deadline`], but paced like other writes: it waits for a sync that the WAL is ahead
+    /// of, and pauses after a flush.
+    #[inline]
+    pub(crate) fn paced_deadline(
+        &self,
+        load: Load,
+        device: &Device,
+        contents: &Contents,
+    ) -> Option<Time> {
+        let at = self.deadline(load, contents)?;
+        let is_ahead = device.pacer.log_is_ahead() && !device.sync.is_idle();
+        let is_awaited = load.out_of_pages || load.updates_queued;
+        match is_awaited {
+            true => Some(at),
+            false => {
+                (!is_ahead).then(|| at.max(device.pacer.paused_until(device.now).unwrap_or(at)))
+            }
+        }
+    }
+
     /// Starts a step if one is due, and appends the pages whose data has arrived.
     #[inline]
     pub(crate) fn pump(
@@ -110,7 +130,7 @@ impl Coalescer {
         out: &mut Vec<StoreCommand>,
     ) {
         if self
-            .deadline(load, contents)
+            .paced_deadline(load, device, contents)
             .is_some_and(|at| at <= device.now)
             && !std::mem::replace(&mut self.has_stepped, true)
         {
