@@ -12,7 +12,9 @@
 use std::time::Duration;
 
 use ashlar_platform::clock::Time;
+use ashlar_proto::wire::MAX_PAYLOAD;
 
+use super::flow::MEMORY;
 use super::survey::Survey;
 
 /// Heavy work runs this long between pauses, so that its writes share a few syncs.
@@ -26,6 +28,9 @@ const OWED_MAX: Duration = Duration::from_millis(200);
 const FACTOR_BOUNDS: (f64, f64) = (0.01, 9.0);
 /// The part of its share that a light flow is guaranteed.
 const GUARANTEE: f64 = 0.9;
+/// Beside requests as long as a slice, the replicas' pauses drift apart, and a commit needs all of them
+/// at once. The factor may then reach this multiple of the odds.
+const FACTOR_UNALIGNED: f64 = 1.6;
 /// The change of the factor per second, if the light flows get nothing of their rate alone.
 const GAIN: f64 = 15.0;
 /// The periods over which rates are averaged, in seconds: overall, and alone.
@@ -78,6 +83,8 @@ pub(super) struct Idling {
     /// The best rate alone, without and with commits, whose rates differ too much to compare.
     best: [f64; 2],
     commits: bool,
+    /// A volume has sent such requests whole, as clients without windows do.
+    unsplit_until: Time,
     light_requests: u32,
     light_until: Time,
     owed: Duration,
@@ -127,8 +134,13 @@ impl Idling {
         self.falls_short = achieved < target;
         self.exceeds_share = achieved > target / GUARANTEE;
         let step = GAIN * elapsed.min(2 * SLICE).as_secs_f64() * (target - achieved.min(1.0));
+        let most = if now < self.unsplit_until {
+            FACTOR_UNALIGNED
+        } else {
+            GUARANTEE
+        };
         // Heavy flows that weigh less than the light one get only their share of the time.
-        let factor = (self.factor + step).min(GUARANTEE * odds).max(odds - 1.0);
+        let factor = (self.factor + step).min(most * odds).max(odds - 1.0);
         self.factor = factor.clamp(FACTOR_BOUNDS.0, FACTOR_BOUNDS.1);
         let measurable = (PAUSE_REQUESTS / best).clamp(PAUSE_BOUNDS.0, PAUSE_BOUNDS.1);
         let measurable = Duration::from_secs_f64(measurable);
@@ -155,6 +167,14 @@ impl Idling {
             self.owed = (self.owed + elapsed.mul_f64(self.factor)).min(OWED_MAX);
         }
         self.is_paused = self.owed >= self.pause || (self.is_paused && !self.owed.is_zero());
+    }
+
+    /// Notes the end of a heavy request of a volume.
+    #[inline]
+    pub fn on_heavy_ended(&mut self, now: Time, bytes: u32, took: Duration) {
+        if bytes as usize >= MAX_PAYLOAD && took >= SLICE {
+            self.unsplit_until = now.after(MEMORY);
+        }
     }
 
     #[inline]

@@ -276,6 +276,10 @@ impl<T> Scheduler<T> {
                 concurrency: (u64::from(load) / demand.cost()) as u32,
                 latency: now.since(permit.at),
             };
+            if self.flows[permit.flow as usize].is_volume() {
+                self.idling
+                    .on_heavy_ended(now, demand.bytes, sample.latency);
+            }
             self.depth.sample(sample, self.goal.depth_tolerance());
         }
     }

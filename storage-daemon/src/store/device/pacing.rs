@@ -157,6 +157,11 @@ impl Pacer {
         self.written += 1;
     }
 
+    /// Staged pages are written up to 1 MiB at a time, so the next sync is not small.
+    pub(crate) fn on_pages_written(&mut self) {
+        self.written += SMALL_WRITES;
+    }
+
     pub(crate) fn sync_begins(&mut self, now: Time) {
         self.sync = (
             now,

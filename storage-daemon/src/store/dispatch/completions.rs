@@ -104,6 +104,7 @@ impl Store {
                 }
             }
             IoOwner::Staged(id) => {
+                self.device.pacer.on_pages_written();
                 if let Some(p) = self.staging.on_written(id) {
                     self.execute_update(p, out);
                 }
