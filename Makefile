@@ -13,7 +13,7 @@ CLUSTER = $(TARGET)/debug/ashlar-kubernetes --tools "$$(.ci/install-go-tools.sh 
 CONTENDERS = --baseline $(TARGET)/baseline $$([ ! -d $(TARGET)/ceph ] || echo --ceph $(TARGET)/ceph)
 
 .DEFAULT_GOAL := help
-.PHONY: help build install uninstall deb release publish test-arm64 demo check check-api audit test test-system test-long docs sim fuzz chaos kubernetes conformance kubernetes-setup bench bench-quick bench-setup bench-counts bench-csi bench-backups images fmt clean-dev
+.PHONY: help build install uninstall deb release publish test-arm64 demo check check-api audit test test-system test-long docs sim fuzz chaos kubernetes conformance kubernetes-setup bench bench-quick bench-setup bench-counts bench-disks bench-csi bench-backups images fmt clean-dev
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 15
@@ -110,6 +110,10 @@ bench-counts: build ## Count the instructions per request, against release 0.2.0
 	@.ci/install-conda.sh $(TARGET)/valgrind valgrind=3.27
 	@.ci/build-old-release.sh $(TARGET)/counts-baseline release cb8b4488
 	@$(BIN)/ashlar-bench counts --baseline $(TARGET)/counts-baseline --valgrind $(TARGET)/valgrind/bin
+
+bench-disks: bench-setup ## Run fio, etcd's disk test and pgbench on modelled disks; needs root
+	@.ci/install-tools.sh install libnbd-bin python3-libnbd fuse3 e2fsprogs postgresql
+	@$(BIN)/ashlar-bench disks $(CONTENDERS)
 
 bench-csi: build ## Benchmark the CSI driver with 1,000 volumes
 	@$(BIN)/ashlar-bench csi

@@ -19,8 +19,8 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 use scenarios::{
-    backups, compare, costs, counts, csi, demo, fairness, multi_attach, neighbours, overhead,
-    rebuild, scale, snapshots, speed, sustained,
+    backups, compare, costs, counts, csi, demo, disks, fairness, multi_attach, neighbours,
+    overhead, rebuild, scale, snapshots, speed, sustained,
 };
 
 /// Run the Ashlar demo and benchmarks
@@ -38,10 +38,12 @@ enum Command {
     /// or a failed recovery
     Demo(demo::DemoArgs),
     /// Run `compare` on disk and on tmpfs, measure memory and failover, then run all other
-    /// benchmarks except `costs`, `counts` and `backups`
+    /// benchmarks except `disks`, `costs`, `counts` and `backups`
     Run(speed::RunArgs),
     /// Compare I/O performance and CPU cost with raw files, qemu-nbd, Ceph RBD and an earlier release
     Compare(compare::CompareArgs),
+    /// Run fio, etcd's disk test and pgbench on modelled cloud disks, consumer SSDs and hard disks
+    Disks(disks::DisksArgs),
     /// Measure CSI latency while creating, publishing, listing, unpublishing and deleting volumes
     Csi(csi::CsiArgs),
     /// Measure snapshot and clone creation time, and the effect of snapshots on I/O
@@ -50,7 +52,7 @@ enum Command {
     #[command(visible_alias = "rebuild")]
     Healing(report::Options),
     /// Measure a database's commit rate beside bulk writers and background work, without QoS limits
-    Fairness(report::Options),
+    Fairness(fairness::FairnessArgs),
     /// Plot ten minutes of random writes on disks that are 80 % full
     Sustained(report::Options),
     /// Count the instructions, system calls, context switches and device requests per 4 KiB request
@@ -74,10 +76,11 @@ fn main() -> ExitCode {
         Command::Demo(args) => demo::run(&args),
         Command::Run(args) => speed::run(&args),
         Command::Compare(args) => compare::run(&args),
+        Command::Disks(args) => disks::run(&args),
         Command::Csi(args) => csi::run(&args),
         Command::Snapshots(args) => snapshots::run(&args),
         Command::Healing(options) => rebuild::run(&options),
-        Command::Fairness(options) => fairness::run(&options),
+        Command::Fairness(args) => fairness::run(&args),
         Command::Sustained(options) => sustained::run(&options),
         Command::Counts(args) => counts::run(&args),
         Command::Neighbours(options) => neighbours::run(&options),

@@ -11,10 +11,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use serde_json::Value;
 
 use crate::harness::cluster::Server;
+use crate::harness::programs::output;
 
 /// The name of both the pool and the image.
 pub const NAME: &str = "ashlar-bench";
@@ -142,15 +143,7 @@ impl Ceph {
     }
 
     fn run(&self, program: &str, arguments: &[&str]) -> Result<String> {
-        let output = self.command(program, arguments).output();
-        let output = output.with_context(|| format!("cannot run {program}"))?;
-        ensure!(
-            output.status.success(),
-            "{program} {} failed: {}",
-            arguments.join(" "),
-            String::from_utf8_lossy(&output.stderr).trim()
-        );
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        output(&mut self.command(program, arguments))
     }
 
     fn command(&self, program: &str, arguments: &[&str]) -> Command {

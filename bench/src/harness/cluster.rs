@@ -15,6 +15,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::harness::programs::Programs;
 use crate::host::disk_idle;
 use crate::host::loop_device::LoopDevice;
+use crate::host::modelled_disk::ModelledDisk;
 
 /// First bytes of every NBD server.
 const NBD_MAGIC: &[u8; 8] = b"NBDMAGIC";
@@ -112,6 +113,8 @@ pub struct Cluster {
     keep: bool,
     /// The loop devices that its disks are on, if any.
     devices: Vec<LoopDevice>,
+    /// Its modelled disks, if any.
+    pub modelled: Vec<ModelledDisk>,
 }
 
 impl Cluster {
@@ -167,6 +170,7 @@ impl Cluster {
             traces: None,
             keep: true,
             devices: Vec::new(),
+            modelled: Vec::new(),
         };
         cluster.ashlar(&["dev", "down", "--purge"])?;
         let mut arguments = vec!["dev", "up"];
@@ -190,13 +194,33 @@ impl Cluster {
 
     /// Restarts the cluster with each disk file behind a loop device.
     pub fn move_to_loop_devices(&mut self, sector_bytes: u32) -> Result<()> {
+        self.devices = self.replace_disks(|file| LoopDevice::replace(file, sector_bytes))?;
+        self.ashlar(&["dev", "up"]).map(drop)
+    }
+
+    /// Restarts the cluster on modelled disks, which have no profile yet.
+    pub fn move_to_modelled_disks(&mut self) -> Result<()> {
+        self.modelled = self.replace_disks(ModelledDisk::replace)?;
+        self.ashlar(&["dev", "up"]).map(drop)
+    }
+
+    fn replace_disks<T>(&self, replace: impl Fn(&Path) -> Result<T>) -> Result<Vec<T>> {
         self.ashlar(&["dev", "down"])?;
         let disks: Vec<_> = std::fs::read_dir(self.directory.join("disks"))?.collect();
-        for disk in disks {
-            self.devices
-                .push(LoopDevice::replace(&disk?.path(), sector_bytes)?);
-        }
-        self.ashlar(&["dev", "up"]).map(drop)
+        disks
+            .into_iter()
+            .map(|disk| replace(&disk?.path()))
+            .collect()
+    }
+
+    /// The socket of each disk, and whether it is on the clients' node.
+    pub fn disk_sockets(&self) -> Result<Vec<(PathBuf, bool)>> {
+        let sockets = std::fs::read_dir(&self.sockets)?.map(|entry| {
+            let socket = entry?.path().canonicalize()?;
+            let is_local = socket.parent().is_some_and(|node| node.ends_with("node-1"));
+            Ok((socket, is_local))
+        });
+        sockets.collect()
     }
 
     /// Runs an `ashlar` command whose arguments contain no spaces.
@@ -439,7 +463,8 @@ impl Server {
         self.wait_for(socket, limit, greets)
     }
 
-    fn wait_for(
+    /// Waits until `serves` accepts the path.
+    pub fn wait_for(
         &mut self,
         socket: &Path,
         limit: Duration,

@@ -3,8 +3,23 @@
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
+
+/// Runs a tool to its end, and returns what it printed.
+pub fn output(command: &mut Command) -> Result<String> {
+    let output = command
+        .output()
+        .with_context(|| format!("cannot run {command:?}"))?;
+    let error = String::from_utf8_lossy(&output.stderr);
+    ensure!(
+        output.status.success(),
+        "{command:?} failed: {}",
+        error.trim()
+    );
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
 
 /// A directory of binaries.
 #[derive(Clone, Debug)]
@@ -89,7 +104,7 @@ mod tests {
         }
         let programs = open().unwrap().with_cache(4, wrapped.path()).unwrap();
         let run = |command| {
-            let mut shell = std::process::Command::new("sh");
+            let mut shell = Command::new("sh");
             shell.arg(programs.path("storage-daemon").unwrap());
             shell.arg(command).output().unwrap().stdout
         };

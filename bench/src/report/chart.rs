@@ -18,10 +18,12 @@ const RATIO_MAX: f64 = 2.4;
 
 /// Draws the rows that have a target for their ratio.
 pub fn draw(rows: &[Row], subtitle: &str, path: &Path) -> Result<()> {
-    let rows: Vec<&Row> = rows
-        .iter()
-        .filter(|r| r.ratio.is_some() && r.has_target())
-        .collect();
+    let rows = rows.iter().filter(|r| r.ratio.is_some() && r.has_target());
+    draw_all(&rows.cloned().collect::<Vec<_>>(), subtitle, path)
+}
+
+/// Draws every row.
+pub fn draw_all(rows: &[Row], subtitle: &str, path: &Path) -> Result<()> {
     let height = TOP + ROW_HEIGHT * rows.len() as u32 + 30;
     let root = SVGBackend::new(path, (WIDTH, height)).into_drawing_area();
     let failed = |e: DrawingAreaErrorKind<_>| anyhow!("cannot draw {}: {e}", path.display());
@@ -31,7 +33,7 @@ pub fn draw(rows: &[Row], subtitle: &str, path: &Path) -> Result<()> {
             .map_err(failed)
     };
     text(
-        "Ashlar with 3 replicas, relative to the reference of each target",
+        "Ashlar with 3 replicas, relative to a reference",
         (20, 12),
         22,
     )?;
@@ -40,7 +42,9 @@ pub fn draw(rows: &[Row], subtitle: &str, path: &Path) -> Result<()> {
         let top = (TOP + ROW_HEIGHT * index as u32) as i32;
         let ratio = row.ratio.unwrap_or(0.0);
         let right = LEFT + (ratio.min(RATIO_MAX) * UNIT_PIXELS) as i32;
-        let colour = if row.passes {
+        let colour = if row.passes && !row.has_target() {
+            RGBColor(150, 170, 190)
+        } else if row.passes {
             RGBColor(64, 145, 108)
         } else {
             RGBColor(200, 80, 60)

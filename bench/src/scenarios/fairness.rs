@@ -15,7 +15,8 @@ use serde::Serialize;
 
 use crate::harness::cluster::{Cluster, Server};
 use crate::harness::fio::{self, Direction, Running, Target};
-use crate::host::disk_idle;
+use crate::host::profile::Profile;
+use crate::host::{disk_idle, modelled_disk};
 use crate::report::{self, Options, Row, floor_row, limit_row, number, paired};
 
 const COMMITS: &str = "--rw=write --bs=8k --fsync=1";
@@ -26,6 +27,16 @@ const HALF_PAGES: &str = "--rw=write:32k --bs=32k --iodepth=16 --io_size=512M --
 /// Background work starts within a heartbeat or two of its order.
 const LEAD_TIME: Duration = Duration::from_secs(1);
 const WORK_TIME_MAX: Duration = Duration::from_secs(600);
+
+/// Arguments of `fairness`.
+#[derive(clap::Args, Debug)]
+pub struct FairnessArgs {
+    #[command(flatten)]
+    options: Options,
+    /// Run on modelled disks of this kind. Needs root
+    #[arg(long)]
+    profile: Option<Profile>,
+}
 
 /// A bulk writer, and the ids of its rows.
 struct Neighbor {
@@ -127,9 +138,9 @@ impl Report {
 }
 
 /// Runs only this benchmark. True unless it is strict and a target is missed.
-pub fn run(options: &Options) -> Result<bool> {
+pub fn run(FairnessArgs { options, profile }: &FairnessArgs) -> Result<bool> {
     let work = report::begin(options)?;
-    let report = measure(options.quick, &work)?;
+    let report = measure(options.quick, *profile, &work)?;
     report::conclude(
         options,
         "fairness.json",
@@ -140,10 +151,14 @@ pub fn run(options: &Options) -> Result<bool> {
 }
 
 /// Measures on a cluster of its own.
-pub fn measure(quick: bool, work: &Path) -> Result<Report> {
+pub fn measure(quick: bool, profile: Option<Profile>, work: &Path) -> Result<Report> {
     println!("fairness");
     let (rounds, seconds) = if quick { (1, 2) } else { (3, 3) };
     let mut cluster = Cluster::with_pool(work, "fairness")?;
+    if profile.is_some() {
+        cluster.move_to_modelled_disks()?;
+        modelled_disk::set_profile(&cluster.modelled, profile);
+    }
     let sockets = tempfile::tempdir()?;
     let rig = Rig {
         cluster: &cluster,
@@ -193,19 +208,26 @@ impl Rig<'_> {
         Ok((server, targets))
     }
 
+    fn wait_idle(&self) {
+        match &self.cluster.modelled[..] {
+            [] => disk_idle::wait(self.work),
+            disks => modelled_disk::wait_idle(disks),
+        }
+    }
+
     fn timed(&self, target: &Target, job: &str, seconds: u64) -> Result<Direction> {
         let options = fio::job(target, &format!("{job} --time_based --runtime={seconds}"));
         Ok(fio::run(self.work, "measured", &options)?[0].both_directions())
     }
 
     fn alone(&self, target: &Target, job: &str) -> Result<Direction> {
-        disk_idle::wait(self.work);
+        self.wait_idle();
         self.timed(target, job, self.seconds)
     }
 
     /// The results of a job and of a neighbor that run together.
     fn together(&self, measured: (&Target, &str), bulk: (&Target, &str)) -> Result<[Direction; 2]> {
-        disk_idle::wait(self.work);
+        self.wait_idle();
         // Its ramp ends with the other job's start, so it is not credited with time alone.
         let timing = format!("--time_based --ramp_time=1 --runtime={}", self.seconds);
         let options = fio::job(bulk.0, &format!("{} {timing}", bulk.1));

@@ -6,6 +6,7 @@ pub mod costs;
 pub mod counts;
 pub mod csi;
 pub mod demo;
+pub mod disks;
 pub mod fairness;
 pub mod multi_attach;
 pub mod neighbours;

@@ -71,7 +71,7 @@ impl Further {
             })?,
             healing: timed(|| rebuild::measure(rebuild::Size::of_bench(quick), work))?,
             sharing: timed(|| multi_attach::measure(multi_attach::Size::of_bench(quick), work))?,
-            fairness: timed(|| fairness::measure(quick, work))?,
+            fairness: timed(|| fairness::measure(quick, None, work))?,
             sustained: timed(|| sustained::measure(options, work))?,
             neighbours: timed(|| neighbours::measure(neighbours::Size::of_bench(quick), work))?,
             overhead: timed(|| overhead::measure(overhead::Size::of_bench(quick), work))?,
