@@ -150,9 +150,9 @@ impl Pass {
         let next = pages
             .get_mut(self.built)
             .map(|(key, plan)| match self.kind {
+                _ if plan.is_settled => {}
                 Kind::Copy => self.copy_page(device, &contents.index, key, plan),
                 Kind::Settle if !has_intact_sector(contents, key) => {}
-                Kind::Free if plan.is_settled => {}
                 Kind::Free | Kind::Settle => self.build_page(device, contents, key, plan),
             });
         self.pages = pages;
