@@ -11,6 +11,8 @@ pub const FROZEN: &str = "ashlar.io/frozen";
 /// The most space per replica that a volume's snapshots may retain: a size, or a percentage of the
 /// volume's size.
 pub const SNAPSHOT_SPACE_LIMIT: &str = "ashlar.io/snapshot-space-limit";
+/// With the value `true`, on a volume: its reads may spill over to replicas in other zones.
+pub const CROSS_ZONE_READS: &str = "ashlar.io/cross-zone-reads";
 /// On a snapshot: it keeps the contents from before an unfinished revert or restore.
 pub const UNDO: &str = "ashlar.io/undo";
 

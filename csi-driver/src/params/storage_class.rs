@@ -31,6 +31,7 @@ const TAGS: &str = "labels";
 /// Whether snapshots freeze a mounted file system.
 pub(crate) const FREEZE_KEY: &str = "freeze";
 const SNAPSHOT_SPACE_LIMIT: &str = "snapshotSpaceLimit";
+const CROSS_ZONE_READS: &str = "crossZoneReads";
 const SHARE_SERVER: &str = "shareServer";
 const SHARE_SECRET: &str = "shareSecret";
 /// What external-provisioner adds with --extra-create-metadata; kept as labels for people.
@@ -49,7 +50,7 @@ const SECRET_KEYS: [&str; 3] = [
 const ACCEPTED: &str = "pool (a pool's name), csi.storage.k8s.io/fstype (ext4 or xfs), mkfsOptions (options of mkfs, separated by \
      spaces), blockSize (512 or 4096), encryption (none or luks2), encryptionDiscard (true or false), \
      frontend (nbd or ublk), shareServer (auto, kernel or ganesha), shareSecret (a secret's name), labels (NAME=VALUE,...), \
-     freeze (true or false), snapshotSpaceLimit (a size or a percentage)";
+     freeze (true or false), snapshotSpaceLimit (a size or a percentage), crossZoneReads (true or false)";
 
 /// Longest mkfsOptions: what a label holds.
 const MKFS_OPTIONS_BYTES_MAX: usize = 320;
@@ -295,6 +296,14 @@ impl Parameters {
                 let label = ashlar_proto::labels::SNAPSHOT_SPACE_LIMIT;
                 self.origin.insert(label.to_owned(), value.to_owned());
             }
+            CROSS_ZONE_READS => match value {
+                "true" => {
+                    let label = ashlar_proto::labels::CROSS_ZONE_READS;
+                    self.origin.insert(label.to_owned(), value.to_owned());
+                }
+                "false" => {}
+                _ => return Err(bad(key, value, "true, false")),
+            },
             // Keys come in order: the claim's names are there.
             TAGS => match labels::parse(value, &self.origin) {
                 Some(tags) => self.origin.extend(tags),
@@ -498,6 +507,7 @@ mod tests {
             ("csi.storage.k8s.io/node-stage-secret-namespace", "ashlar"),
             ("csi.storage.k8s.io/pvc/name", "data"),
             ("labels", "team=web,claim=${pvc.name}"),
+            ("crossZoneReads", "true"),
         ]))
         .unwrap();
         assert_eq!(parameters.pool.as_deref(), Some("fast"));
@@ -516,6 +526,7 @@ mod tests {
         let labels = parameters.labels("pvc-1");
         assert_eq!(labels["csi.ashlar.io/name"], "pvc-1");
         assert_eq!(labels["csi.storage.k8s.io/pvc/name"], "data");
+        assert_eq!(labels["ashlar.io/cross-zone-reads"], "true");
         assert_eq!(
             (labels["team"].as_str(), labels["claim"].as_str()),
             ("web", "data")
@@ -554,6 +565,7 @@ mod tests {
             (FS_TYPE, "btrfs", "ext4, xfs"),
             ("blockSize", "1024", "512, 4096"),
             ("frontend", "loop", "nbd, ublk"),
+            ("crossZoneReads", "yes", "true, false"),
             ("placement", "near", "spread, local"),
             ("encryption", "luks1", "none, luks2"),
             ("encryption", "true", "none, luks2"),

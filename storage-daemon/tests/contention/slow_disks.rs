@@ -125,7 +125,7 @@ fn reads(job: Job, zones: [&str; 3]) -> (f64, f64) {
 #[test]
 fn deep_reads_spill_over_within_a_zone() {
     let mut figures = Figures::default();
-    for (depth, zones) in [(16, [""; 3]), (128, ["a"; 3])] {
+    for (depth, zones) in [(16, [""; 3]), (64, ["a", "", ""]), (128, ["a"; 3])] {
         let (rate, _) = reads(
             Job {
                 depth,

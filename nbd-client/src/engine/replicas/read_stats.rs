@@ -24,7 +24,7 @@ const SPILL_LATENCY: Duration = Duration::from_millis(2);
 pub enum Distance {
     Node,
     Zone,
-    /// Either zone is unknown.
+    /// Either zone is unknown, or the volume allows reads across zones.
     Far,
     /// Traffic to it may be billed.
     OtherZone,

@@ -7,6 +7,7 @@ mod deleted;
 mod sharing;
 mod snapshot_reader;
 pub(in crate::client) mod tickets;
+mod zones;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -130,10 +131,10 @@ impl Volume {
             known.values().filter(is_own).cloned().collect()
         };
         match VolumeView::from_messages(volume, &own) {
-            Ok(view) => Some(VolumeView {
-                zone: self.zone.get().cloned().unwrap_or_default(),
-                ..view
-            }),
+            Ok(view) => {
+                let zone = self.zone.get().map_or("", String::as_str);
+                Some(zones::seen_from(zone, view, &volume.labels))
+            }
             Err(error) => {
                 tracing::error!(volume = self.name, %error, "metadata response has a malformed volume; report this bug");
                 None
