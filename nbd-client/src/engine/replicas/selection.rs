@@ -18,6 +18,10 @@ use crate::engine::common::{PeerId, PeerSet};
 
 const SLOW_FACTOR: u32 = 4;
 
+/// A chunk's preferred replica may have this multiple of the least load. Latency follows the queue,
+/// so that is a queue of twice the length.
+const PREFERRED_LOAD_FACTOR: u32 = 4;
+
 /// The nearest readable replica that is neither slow nor in `skip`.
 pub fn source(
     replicas: &ReplicaSet,
@@ -41,7 +45,7 @@ pub fn read_source(
 ) -> Option<PeerId> {
     let readable = readable(replicas, now, g, skip);
     let mut source = nearest(replicas, readable, chunk)?;
-    if let Some(peer) = spill_over(replicas, now, readable, source) {
+    if let Some(peer) = spill_over(replicas, now, readable, source, chunk) {
         source = peer;
     } else if !replicas.peer(source).read_latency.is_quick() {
         let due = replicas.filter(readable, |p| p.read_latency.is_probe_due(now));
@@ -52,12 +56,14 @@ pub fn read_source(
     Some(source)
 }
 
-/// The least loaded of the replicas that may share the reads of the nearest one, if that is saturated.
+/// One of the replicas that may share the reads of the nearest one, if that is saturated. Each chunk
+/// prefers one of them, so that their sector caches hold different parts of the volume.
 fn spill_over(
     replicas: &ReplicaSet,
     now: Time,
     readable: PeerSet,
     nearest: PeerId,
+    chunk: u32,
 ) -> Option<PeerId> {
     let nearest = replicas.peer(nearest);
     if nearest.read_latency.is_fast() {
@@ -69,9 +75,14 @@ fn spill_over(
     if peers.len() < 2 || !replicas.any(peers, |p| p.read_latency.is_saturated()) {
         return None;
     }
-    peers
-        .iter()
-        .min_by_key(|peer| replicas.peer(*peer).read_latency.load(now))
+    let load = |peer: &PeerId| replicas.peer(*peer).read_latency.load(now);
+    let least = peers.iter().min_by_key(load)?;
+    let is_acceptable = |peer: &PeerId| {
+        load(peer) <= load(&least).saturating_mul(PREFERRED_LOAD_FACTOR)
+            && without_slow(replicas, peers).contains(*peer)
+    };
+    let preferred = of_chunk(replicas, peers, chunk).filter(is_acceptable);
+    preferred.or(Some(least))
 }
 
 /// The replica that a rebuild target pulls from. One in `avoid` is never chosen, because
@@ -116,6 +127,11 @@ fn without_slow(replicas: &ReplicaSet, peers: PeerSet) -> PeerSet {
 fn nearest(replicas: &ReplicaSet, peers: PeerSet, chunk: u32) -> Option<PeerId> {
     let least = peers.iter().map(|p| replicas.peer(p).distance()).min()?;
     let nearest = replicas.filter(peers, |p| p.distance() == least);
+    of_chunk(replicas, nearest, chunk)
+}
+
+/// Spreads the chunks of a group evenly over the peers, which must not be empty.
+fn of_chunk(replicas: &ReplicaSet, peers: PeerSet, chunk: u32) -> Option<PeerId> {
     let spread = chunk as usize / replicas.groups().len();
-    nearest.nth(spread % nearest.len())
+    peers.nth(spread % peers.len())
 }
