@@ -8,6 +8,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
+use ashlar_platform::sim::Rng;
 use ashlar_proto::ids::{BLOCK_SIZE, ChunkIndex, PAGE_SIZE, PAGES_PER_CHUNK, Version};
 use ashlar_proto::wire::block_checksum;
 use storage_daemon::format::{
@@ -16,6 +17,16 @@ use storage_daemon::format::{
 };
 
 const SECTORS_PER_WRITE: u32 = 2048;
+
+/// What the blocks of a filled volume look like.
+#[derive(Clone, Copy)]
+pub(super) enum History {
+    /// Zeroes of one version.
+    Zeroed,
+    /// Random versions and checksums, as after four random overwrites. The sector cache cannot
+    /// compress them better than real ones. Only the first block of each page may be read.
+    Aged,
+}
 
 pub(super) fn read_superblock(file: &File) -> Result<Superblock> {
     Ok(Superblock::decode(&read_sector(
@@ -45,7 +56,7 @@ pub(super) fn allocate_wal(disk: &Path) -> Result<()> {
 
 /// Fills the first `gib` of the first replica on a stopped disk, where it must be unwritten. The
 /// next open scans the sectors.
-pub(super) fn fill(disk: &Path, gib: u64) -> Result<()> {
+pub(super) fn fill(disk: &Path, gib: u64, history: History) -> Result<()> {
     let file = File::options().read(true).write(true).open(disk)?;
     let mut superblock = read_superblock(&file)?;
     let (geometry, salt, start) = (
@@ -60,10 +71,22 @@ pub(super) fn fill(disk: &Path, gib: u64) -> Result<()> {
         "{} is in use or too small",
         disk.display()
     );
-    let block = PageBlock {
+    let zeroes = PageBlock {
         version: Version::new(1, 1),
         checksum: block_checksum(&[0; BLOCK_SIZE]),
         state: StoredState::Data,
+    };
+    let (mut rng, writes) = (Rng::new(1), 4 * (gib << 30) / BLOCK_SIZE as u64);
+    let mut block = |index: usize| match history {
+        History::Zeroed => zeroes,
+        History::Aged => PageBlock {
+            version: Version::new(1, 1 + rng.below(writes)),
+            checksum: match index {
+                0 => zeroes.checksum,
+                _ => rng.next_u64() as u32,
+            },
+            ..zeroes
+        },
     };
     let mut bytes = vec![0; SECTORS_PER_WRITE as usize * PAGE_SECTOR_BYTES];
     for first in (0..pages).step_by(SECTORS_PER_WRITE as usize) {
@@ -74,7 +97,7 @@ pub(super) fn fill(disk: &Path, gib: u64) -> Result<()> {
                 volume: owner.volume,
                 chunk: ChunkIndex(page / PAGES_PER_CHUNK),
                 page: (page % PAGES_PER_CHUNK) as u8,
-                blocks: [block; _],
+                blocks: std::array::from_fn(&mut block),
                 ..PageSector::free(start + page, 1)
             };
             sector.encode_into(bytes, salt);

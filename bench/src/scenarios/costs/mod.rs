@@ -11,15 +11,19 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use ashlar_proto::ids::VolumeId;
 use clap::{Args, ValueEnum};
 use serde_json::Value;
 
 use crate::report::{self, Options, Row, limit_row};
+use fill::History;
 use rig::{Counters, LOG_BYTES, Rig};
 
 const SNAPSHOTS: u32 = 24;
 const ROTATIONS: u64 = 4;
 const ROTATION_SECONDS: u64 = 20;
+/// Its sectors take four times the smallest default cache.
+const CACHED_GIB: u64 = 64;
 
 /// Options of `costs`.
 #[derive(Args, Debug)]
@@ -45,6 +49,8 @@ enum Part {
     Restarts,
     /// The volumes of --trim-gib
     Trims,
+    /// Random reads of 64 GiB, through 128 MiB of sector cache
+    Cache,
 }
 
 impl CostsArgs {
@@ -62,11 +68,17 @@ pub fn run(args: &CostsArgs) -> Result<bool> {
     let work = report::begin(&args.options)?;
     let mut rows = Vec::new();
     for &gib in args.sizes(&args.gib, &[Part::Filled, Part::Restarts]) {
-        let mut run = Run::prepare(&work, gib)?;
+        let mut run = Run::prepare(&work, gib, History::Zeroed)?;
         match args.only {
             Some(Part::Restarts) => run.restarts()?,
             _ => run.all()?,
         }
+        run.rig.cluster.discard_data();
+        rows.append(&mut run.rows);
+    }
+    for &gib in args.sizes(&[CACHED_GIB], &[Part::Cache]) {
+        let mut run = Run::prepare(&work, gib, History::Aged)?;
+        run.warm_reads()?;
         run.rig.cluster.discard_data();
         rows.append(&mut run.rows);
     }
@@ -95,7 +107,7 @@ struct Run {
 }
 
 impl Run {
-    fn prepare(work: &Path, gib: u64) -> Result<Self> {
+    fn prepare(work: &Path, gib: u64, history: History) -> Result<Self> {
         let mut rig = Rig::start(&work.join(format!("costs-{gib}")), 2 * gib + 8)?;
         rig.ashlar(&format!(
             "volume create v --size {}GiB --groups 1 --min-replicas 1",
@@ -114,7 +126,7 @@ impl Run {
         );
         rig.stop_all()?;
         for disk in rig.disks() {
-            fill::fill(&disk, gib)?;
+            fill::fill(&disk, gib, history)?;
         }
         rig.start_all()?;
         rig.attach("v")?;
@@ -365,10 +377,28 @@ impl Run {
         Ok(())
     }
 
-    fn uncached_reads(&mut self) -> Result<()> {
+    fn volume_id(&self) -> Result<VolumeId> {
         let shown = self.rig.ashlar("volume show v")?;
         let id = shown["id"].as_str().and_then(|id| id.parse().ok());
-        let volume = id.context("`ashlar volume show` returned no volume id")?;
+        id.context("`ashlar volume show` returned no volume id")
+    }
+
+    fn warm_reads(&mut self) -> Result<()> {
+        let volume = self.volume_id()?;
+        self.rig.stop_all()?;
+        let reads = offline::warm_reads(&self.rig.disks()[0], volume, self.gib)?;
+        self.record(
+            "warm-read",
+            "device reads per random 4k read, once warm",
+            "reads",
+            reads,
+            1.2,
+        );
+        Ok(())
+    }
+
+    fn uncached_reads(&mut self) -> Result<()> {
+        let volume = self.volume_id()?;
         self.rig.stop_all()?;
         let rounds = offline::serial_reads(&self.rig.disks()[0], volume, self.gib)?;
         self.record(
