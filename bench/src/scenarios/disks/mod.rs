@@ -37,6 +37,9 @@ pub struct DisksArgs {
     /// Working set in GiB. The WAL is 1/32 of it, and the sector cache covers half a GiB
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=1024))]
     gib: u64,
+    /// Seconds per job; deep random writes take three times as long [default: 15, or 5 with --quick]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=600))]
+    seconds: Option<u64>,
     /// Round trip to Ashlar's two remote replicas, in microseconds
     #[arg(long, default_value_t = 250, value_parser = clap::value_parser!(u64).range(..=100_000))]
     delay_us: u64,
@@ -170,7 +173,7 @@ fn measure(
         Ok(fio::run(work, "disks", &options)?[0].both_directions())
     };
     run_fio("--rw=write --bs=1M --iodepth=4 --end_fsync=1")?;
-    let seconds = if args.options.quick { 5 } else { 30 };
+    let seconds = (args.seconds).unwrap_or(if args.options.quick { 5 } else { 15 });
     let profiles = Profile::value_variants().iter().copied();
     let profiles = profiles.filter(|p| args.profiles.is_empty() || args.profiles.contains(p));
     for (job, profile) in args
@@ -186,7 +189,7 @@ fn measure(
             Work::Fio(pattern, kib, depth) => {
                 begin();
                 let fills_wal = pattern == "randwrite";
-                if fills_wal && matches!(system, System::Ashlar(_)) {
+                if fills_wal && !matches!(system, System::Bare(_)) {
                     run_fio(&format!(
                         "--rw=randwrite --bs=4k --iodepth=64 --time_based --runtime={seconds}"
                     ))?;

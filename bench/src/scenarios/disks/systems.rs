@@ -1,11 +1,12 @@
 //! The systems that run on modelled disks.
 
 use std::os::unix::fs::symlink;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use tempfile::{TempDir, TempPath};
 
 use crate::harness::ceph::{Ceph, Packages};
@@ -128,6 +129,7 @@ impl Ashlar {
         self.client = None;
         let relays = tempfile::tempdir()?;
         for (socket, is_local) in self.cluster.disk_sockets()? {
+            wait_listening(&socket)?;
             let front = relays.path().join(socket.file_name().unwrap_or_default());
             match is_local || round_trip.is_zero() {
                 true => symlink(socket, front)?,
@@ -163,4 +165,18 @@ impl Ashlar {
             export: VOLUME.into(),
         }
     }
+}
+
+/// A client that a disk's socket refuses falls back to TCP, and so bypasses the delay.
+fn wait_listening(socket: &Path) -> Result<()> {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while let Err(error) = UnixStream::connect(socket) {
+        ensure!(
+            Instant::now() < deadline,
+            "cannot connect to {}: {error}",
+            socket.display()
+        );
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    Ok(())
 }
