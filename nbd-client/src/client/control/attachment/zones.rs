@@ -26,6 +26,7 @@ mod tests {
 
     use super::*;
 
+    #[expect(clippy::unwrap_used, reason = "tests")]
     fn zones_seen_with(label: &str) -> Vec<String> {
         let volume = pb::Volume {
             volume_id: vec![1; 16],
