@@ -157,7 +157,6 @@ pub fn measure(quick: bool, profile: Option<Profile>, work: &Path) -> Result<Rep
     let mut cluster = Cluster::with_pool(work, "fairness")?;
     if profile.is_some() {
         cluster.move_to_modelled_disks()?;
-        modelled_disk::set_profile(&cluster.modelled, profile);
     }
     let sockets = tempfile::tempdir()?;
     let rig = Rig {
@@ -165,6 +164,7 @@ pub fn measure(quick: bool, profile: Option<Profile>, work: &Path) -> Result<Rep
         work,
         sockets: sockets.path(),
         seconds,
+        profile,
     };
     let (first, [bulk, near]) = rig.serve(["bulk", "near"], "--size=512MiB")?;
     let (second, [far]) = rig.serve(["far"], "--size=512MiB")?;
@@ -185,6 +185,7 @@ struct Rig<'a> {
     work: &'a Path,
     sockets: &'a Path,
     seconds: u64,
+    profile: Option<Profile>,
 }
 
 impl Rig<'_> {
@@ -208,10 +209,15 @@ impl Rig<'_> {
         Ok((server, targets))
     }
 
+    /// Modelled disks catch up at full speed. A hard disk would take minutes to write back its WAL.
     fn wait_idle(&self) {
         match &self.cluster.modelled[..] {
             [] => disk_idle::wait(self.work),
-            disks => modelled_disk::wait_idle(disks),
+            disks => {
+                modelled_disk::set_profile(disks, None);
+                modelled_disk::wait_idle(disks);
+                modelled_disk::set_profile(disks, self.profile);
+            }
         }
     }
 
@@ -327,6 +333,7 @@ impl Rig<'_> {
                 let rate = self.timed(database, COMMITS, 1)?.iops;
                 rates.extend((has_begun && !worker.is_finished()).then_some(rate));
             }
+            modelled_disk::set_profile(&self.cluster.modelled, None);
             (worker.join()).map_err(|_| anyhow!("the background work panicked"))??;
             Ok(rates.iter().sum::<f64>() / rates.len() as f64)
         })
