@@ -4,7 +4,7 @@ use ashlar_proto::ids::SnapshotNumber;
 use nbd_client::engine::SnapshotSource;
 use storage_daemon::engine::AdminRequest;
 
-use crate::device::Hardware;
+use crate::device::{HARD_DISK, Hardware};
 use crate::load::{COMMITS, HALF_PAGES, LARGE_READS, LARGE_WRITES, Load, SMALL_WRITES};
 use crate::volume::Volume;
 use crate::world::{HOSTS, World};
@@ -19,6 +19,16 @@ on_all_hardware!(
     commits_during_a_backup,
     a_last_copy_gets_half,
 );
+
+#[test]
+fn commits_during_a_scrub_of_hard_disks() {
+    commits_during_a_scrub(HARD_DISK);
+}
+
+#[test]
+fn commits_during_a_snapshot_deletion_on_hard_disks() {
+    commits_during_a_snapshot_deletion(HARD_DISK);
+}
 
 /// Runs `work` on a volume twice: on an idle cluster, and beside a database. `prepare` precedes it.
 fn commits_during(

@@ -40,6 +40,24 @@ fn commits_keep_their_rate_on_hard_disks() {
     commits_beside(HARD_DISK.into(), SMALL_WRITES, 3);
 }
 
+/// Each batch pays for two seeks and a sync, so it gets less than on other disks.
+#[test]
+fn large_writes_do_not_starve_on_hard_disks() {
+    let mut world = World::new(HARD_DISK);
+    let [bulk, database] = [0, 1].map(|host| world.create_full(HOSTS[host], 64 * MIB, 3));
+    let commits_alone = world.alone(database, COMMITS);
+    world.begin(bulk, LARGE_WRITES);
+    let bulk_alone = world.measure()[bulk];
+    world.begin(database, COMMITS);
+    let beside = world.measure();
+    let mut figures = Figures::default();
+    let commits = beside[database].per_second / commits_alone.per_second;
+    figures.at_least("commits", commits, 0.4);
+    let neighbor = beside[bulk].per_second / bulk_alone.per_second;
+    figures.at_least("neighbor", neighbor, 0.18);
+    figures.check();
+}
+
 #[test]
 fn commits_keep_their_rate_during_sweeps() {
     commits_beside_volume(

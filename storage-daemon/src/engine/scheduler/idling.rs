@@ -22,7 +22,9 @@ const SLICE: Duration = Duration::from_millis(8);
 /// A pause is long enough for this many light requests, within the bounds in seconds.
 const PAUSE_REQUESTS: f64 = 10.0;
 const PAUSE_BOUNDS: (f64, f64) = (0.008, 0.016);
-const OWED_MAX: Duration = Duration::from_millis(200);
+/// Heavy work earns a pause for at most this long, and a factor below 2 counts as 2 in that bound. One
+/// step of a scrub takes about as long on a hard disk.
+const DELAY_MAX: Duration = Duration::from_millis(100);
 /// The lowest factor yields the pauses for measuring. With the highest, heavy flows keep a tenth of
 /// the time.
 const FACTOR_BOUNDS: (f64, f64) = (0.01, 9.0);
@@ -164,7 +166,8 @@ impl Idling {
             }
             self.owed = self.owed.saturating_sub(elapsed);
         } else if self.light_requests > 0 || now < self.light_until {
-            self.owed = (self.owed + elapsed.mul_f64(self.factor)).min(OWED_MAX);
+            let most = DELAY_MAX.mul_f64(self.factor.max(2.0));
+            self.owed = (self.owed + elapsed.mul_f64(self.factor)).min(most);
         }
         self.is_paused = self.owed >= self.pause || (self.is_paused && !self.owed.is_zero());
     }

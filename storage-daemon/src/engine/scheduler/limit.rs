@@ -77,8 +77,15 @@ impl Limit {
 
     /// Whether more may be added to `load`.
     pub fn admits(&self, load: u64) -> bool {
-        let is_probing = self.probe_left > 0;
-        load < if is_probing { self.floor } else { self.value }
+        self.admits_at_least(load, 0)
+    }
+
+    /// The same, if the limit is `least` or more outside of probes.
+    pub fn admits_at_least(&self, load: u64, least: u64) -> bool {
+        match self.probe_left {
+            0 => load < self.value.max(least),
+            _ => load < self.floor,
+        }
     }
 
     /// Records that the limit held work back.

@@ -41,6 +41,8 @@ use crate::store::Pressure;
 const DEPTH_FLOOR: u64 = 128 << 10;
 /// A disk that takes longer for a small write gets half that floor beside light reads.
 const SEEK_TIME: Duration = Duration::from_millis(5);
+/// About what a hard disk transfers in the time of a seek and a flush.
+const SEEK_BYTES: u64 = 2 << 20;
 /// A volume is shallow up to this cost in flight and unflushed. It is below any window.
 const SHALLOW_MAX: u64 = 120 << 10;
 /// The unused share that a flow can save up, as a cost at the default weight.
@@ -228,7 +230,7 @@ impl<T> Scheduler<T> {
         if self.has_backlog() && !self.depth.admits(self.load) {
             self.depth.on_reached();
         }
-        if self.awaits_sync() && !self.unsynced.admits() {
+        if self.awaits_sync() && !self.unsynced.admits(0) {
             self.unsynced.on_reached();
         }
         None
@@ -321,7 +323,8 @@ impl<T> Scheduler<T> {
         if self.survey.rivals < 2 || (permit.start == Start::Light && now >= flow.deep_until) {
             return for_wal.map_or(Window::UNLIMITED, Window::at_most);
         }
-        let share = share_of(self.goal.windows(self.depth.value()));
+        let depth = self.depth.value().max(self.least_limit(permit.demand));
+        let share = share_of(self.goal.windows(depth));
         // The credit restores a flow's share where the queue is a link and not this disk.
         let credit = if flow.has_queued() {
             0
@@ -511,13 +514,28 @@ impl<T> Scheduler<T> {
             && self.depth.baseline(Kind::Direct as usize * SIZES) > Some(SEEK_TIME)
     }
 
+    /// The least that the limits allow of such work. Where each commit costs a seek or a slow sync,
+    /// smaller sequential batches would hardly shorten it, and would leave their writer no share.
+    #[inline]
+    fn least_limit(&self, demand: Demand) -> u64 {
+        let is_slow = || self.unsynced.baseline() > Some(SEEK_TIME);
+        match demand.kind {
+            Kind::Paged | Kind::Logged if self.goal.is_commits() && is_slow() => SEEK_BYTES,
+            _ => 0,
+        }
+    }
+
+    fn exceeds_unsynced(&self, demand: Demand) -> bool {
+        demand.unsynced() > 0 && !self.unsynced.admits(self.least_limit(demand))
+    }
+
     /// Whether heavy work may start.
     fn admits(&self, owner: Owner, demand: Demand) -> bool {
         let is_within_limits = || {
-            self.depth.admits(self.load)
+            (self.depth).admits_at_least(self.load, self.least_limit(demand))
                 && (self.load < DEPTH_FLOOR / 2 || !self.reads_wait_for_seeks())
                 && !self.idling.is_paused()
-                && (!self.survey.has_light() || demand.unsynced() == 0 || self.unsynced.admits())
+                && !(self.survey.has_light() && self.exceeds_unsynced(demand))
         };
         !self.lacks_wal(owner, demand) && (!self.limits(owner) || is_within_limits())
     }
@@ -548,9 +566,8 @@ impl<T> Scheduler<T> {
 
     /// Whether queued writes, or an idle time, wait for a sync.
     fn awaits_sync(&self) -> bool {
-        let has_writes = || self.heads().any(|(.., head)| head.demand.unsynced() > 0);
-        self.survey.has_light()
-            && (self.idling.is_paused() || (!self.unsynced.admits() && has_writes()))
+        let holds_writes = || (self.heads()).any(|(.., head)| self.exceeds_unsynced(head.demand));
+        self.survey.has_light() && (self.idling.is_paused() || holds_writes())
     }
 
     fn sync_at(&self) -> Option<Time> {

@@ -38,8 +38,14 @@ impl Unsynced {
         }
     }
 
-    pub fn admits(&self) -> bool {
-        self.limit.admits(self.writing + self.written)
+    /// Whether a write may start, if the bound is `least` or more.
+    pub fn admits(&self, least: u64) -> bool {
+        (self.limit).admits_at_least(self.writing + self.written, least)
+    }
+
+    /// What a sync takes if it covers few heavy writes.
+    pub fn baseline(&self) -> Option<Duration> {
+        self.limit.baseline(0)
     }
 
     /// Whether completed writes of heavy flows have yet to be synced.
