@@ -113,6 +113,17 @@ groups:
             The certificate of {{ "{{" }} $labels.pod {{ "}}" }} expires within 14 days
           description: >-
             Renew it. After expiry, open connections continue and new ones fail.
+      - alert: AshlarCertificateExpired
+        expr: >-
+          min by (pod) (ashlar_certificate_remaining_seconds{namespace="{{ .Release.Namespace }}"}) == 0
+        for: 0m
+        labels: { severity: critical }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarCertificateExpired.md"
+          summary: >-
+            The certificate of {{ "{{" }} $labels.pod {{ "}}" }} has expired
+          description: >-
+            Its new connections fail. Renew it; the process loads it without a restart.
       - alert: AshlarVolumeWaits
         expr: >-
           ashlar_metadata_volumes{namespace="{{ .Release.Namespace }}",health="waiting"} > 0

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::metadata as pb;
 
-use crate::audit_log::recent::RecentAudit;
 use crate::consensus::Consensus;
 use crate::consensus::peers::Peers;
 use crate::leader::LeaderState;
@@ -21,7 +20,6 @@ pub struct Context {
     pub leader: LeaderState,
     pub peers: Peers,
     pub tickets: TicketIssuer,
-    pub recent_audit: RecentAudit,
     /// How long a disk may be offline before the leader gives it up.
     pub replace_after: Duration,
     /// The simulator numbers its volumes, because an id chooses the source of a rebuild.
@@ -40,7 +38,6 @@ impl Context {
             leader: LeaderState::default(),
             peers,
             tickets,
-            recent_audit: RecentAudit::default(),
             replace_after,
             volume_numbers: OnceLock::new(),
         })

@@ -13,8 +13,8 @@
 //! - [`planner`]: the leader's decisions, pure.
 //! - [`model`]: the replicated state machine, pure.
 //!
-//! Beside them are [`audit_log`], [`backup`] (metadata backup files), [`dashboard`] and
-//! [`metrics`].
+//! Beside them are [`audit_log`], [`backup`] (metadata backup files), [`dashboard`],
+//! [`reports`] and [`metrics`].
 //!
 //! Architecture invariant: user data never passes through this crate, and a volume's I/O does not
 //! need it while all replicas respond.
@@ -35,6 +35,7 @@ pub mod model;
 pub mod planner;
 pub mod raft;
 mod reconcilers;
+pub mod reports;
 pub mod rpc;
 pub mod server;
 mod workflows;

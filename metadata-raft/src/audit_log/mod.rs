@@ -4,8 +4,6 @@
 //! - The file has a bounded size and [`KEPT`] rotated predecessors. Only its owner can read it.
 //! - A line is written, though not synced, before its call returns.
 
-pub(crate) mod recent;
-
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt as _;

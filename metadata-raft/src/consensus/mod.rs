@@ -7,6 +7,7 @@
 //! - The state lock is never held across an await.
 
 pub(crate) mod fault;
+mod outbox;
 pub(crate) mod peers;
 mod read_barrier;
 pub(crate) mod role;
@@ -27,12 +28,15 @@ use tokio::sync::{Mutex, watch};
 use tonic::Status;
 
 use self::fault::{Fault, Unconfirmed, no_quorum, write_fault};
+use self::outbox::Outbox;
 use self::read_barrier::ReadBarrier;
 use self::role::Role;
 use self::survey::Survey;
+use crate::clock::unix_ms;
 use crate::metrics::{Outcome, Proposal};
+use crate::model::events::EventLog;
 use crate::model::recovery::STEP_BYTES_MAX;
-use crate::model::{Answer, Command, Operation, validate};
+use crate::model::{Answer, Command, Operation, notable, validate};
 use crate::raft::codec;
 use crate::raft::state_machine::{Shared, StateGuard};
 use crate::raft::types::{MemberId, Raft};
@@ -78,6 +82,7 @@ pub struct Consensus {
     membership_lock: Mutex<()>,
     vitals: Arc<Vitals>,
     survey: std::sync::Mutex<Survey>,
+    outbox: std::sync::Mutex<Outbox>,
 }
 
 impl Consensus {
@@ -98,6 +103,7 @@ impl Consensus {
             membership_lock: Mutex::default(),
             vitals: Arc::default(),
             survey: std::sync::Mutex::default(),
+            outbox: std::sync::Mutex::default(),
         }
     }
 
@@ -113,6 +119,20 @@ impl Consensus {
     /// Locks the evidence from all members. Take no other lock while holding it.
     pub(crate) fn survey(&self) -> MutexGuard<'_, Survey> {
         self.survey.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks the observations that await their commit. Take no other lock while holding it.
+    pub(crate) fn outbox(&self) -> MutexGuard<'_, Outbox> {
+        self.outbox.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The event log as it will be once the outbox is committed.
+    pub(crate) fn previewed_events(&self) -> EventLog {
+        let state = self.state();
+        let mut log = state.events().clone();
+        self.outbox()
+            .preview(&mut log, |key| state.has_answered(key));
+        log
     }
 
     pub fn id(&self) -> MemberId {
@@ -166,6 +186,7 @@ impl Consensus {
             return Ok(answer);
         }
         self.shared.announce(&command.operation);
+        let actions = notable::describe(&self.state(), &command.operation, unix_ms());
         let proposal = Proposal::begin();
         // Boxed, so that openraft's large future is not part of every caller's.
         let write: Pin<Box<dyn Future<Output = _> + Send + '_>> =
@@ -187,6 +208,10 @@ impl Consensus {
             },
         };
         proposal.end(outcome);
+        if !matches!(answer, Err(_) | Ok(Answer::Changed { applied: false, .. })) {
+            let mut outbox = self.outbox();
+            actions.into_iter().for_each(|action| outbox.add(action));
+        }
         answer
     }
 

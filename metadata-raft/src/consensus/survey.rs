@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 
+use ashlar_proto::rpc::metadata::CertificateValidity;
 use ashlar_proto::rpc::raft::ProbeResponse;
 
 use crate::clock::SKEW_MS_MAX;
@@ -48,6 +49,10 @@ pub(crate) enum MemberFault {
     },
     /// It cannot reach these members, which are running.
     Partitioned(Vec<MemberId>),
+    /// It exchanges only small messages with these members.
+    Lossy(Vec<MemberId>),
+    /// The validity of its certificate, which may be fine.
+    Certificate(CertificateValidity),
     StalledDisk {
         pending_ms: u64,
     },
@@ -62,7 +67,8 @@ impl MemberFault {
             Self::SlowDisk { .. } => 1,
             Self::ClockOffset { .. } | Self::ClockRejects(_) => 2,
             Self::LowSpace { .. } => 4,
-            Self::Partitioned(peers) => 8 * peers.len(),
+            Self::Partitioned(peers) | Self::Lossy(peers) => 8 * peers.len(),
+            Self::Certificate(validity) => 16 * usize::from(validity.remaining_seconds == 0),
             Self::StalledDisk { .. } | Self::FailedDisk(_) | Self::Recovering(_) => 64,
         }
     }
@@ -180,6 +186,15 @@ fn faults(probed: &Probed, running: &BTreeSet<MemberId>) -> Vec<MemberFault> {
     if !cut_off.is_empty() {
         faults.push(MemberFault::Partitioned(cut_off));
     }
+    if !report.lossy.is_empty() {
+        faults.push(MemberFault::Lossy(report.lossy.clone()));
+    }
+    if report.certificate_lifetime_seconds > 0 {
+        faults.push(MemberFault::Certificate(CertificateValidity {
+            remaining_seconds: report.certificate_remaining_seconds,
+            lifetime_seconds: report.certificate_lifetime_seconds,
+        }));
+    }
     faults
 }
 
@@ -218,6 +233,15 @@ mod tests {
         assert_eq!(of([&full, &stalled, &good]), Some(3));
         assert_eq!(of([&stalled, &full, &Probed::Failed]), Some(2));
         assert_eq!(of([&stalled, &Probed::Unsupported, &Probed::Failed]), None);
+    }
+
+    #[test]
+    fn the_leadership_leaves_the_member_whose_port_drops_large_packets() {
+        let loses = |peers: &[MemberId]| reporting(|r| r.lossy = peers.to_vec());
+        let leader = [loses(&[2, 3]), loses(&[1]), loses(&[1])];
+        assert_eq!(successor(&survey(1, &leader)), Some(2));
+        let follower = [loses(&[2]), loses(&[1, 3]), loses(&[2])];
+        assert_eq!(successor(&survey(1, &follower)), None);
     }
 
     #[test]

@@ -9,15 +9,17 @@ use std::time::Duration;
 
 use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::address::DataAddress;
-use ashlar_proto::ids::VolumeId;
+use ashlar_proto::ids::{DiskId, NodeId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
 
 use super::rules::{self, Rule};
 use super::status::{disk_name, is_attachment_stuck, is_behind, is_missed, node_name, volume_name};
 use super::volume::{Status, lacks_slots, redundancy};
+use super::{certificates, space};
 use crate::leader::io_stats::IoStats;
 use crate::leader::liveness::View;
-use crate::model::{Disk, FailureDomain, Pool, Volume, ZONE_LABEL};
+use crate::model::events::About;
+use crate::model::{Disk, FailureDomain, Pool, State, Volume, ZONE_LABEL};
 use crate::planner::placement::zones;
 use crate::planner::{DiskView as _, placement};
 
@@ -36,8 +38,8 @@ const MEMBER_SILENT: Duration = Duration::from_secs(10);
 /// How long bad blocks are reported.
 const BAD_BLOCKS_REPORTED: Duration = Duration::from_secs(3600);
 
-/// Remaining validity below which a certificate is reported.
-const CERTIFICATE_REMAINING_MIN: Duration = Duration::from_secs(14 * 24 * 3600);
+/// Objects per condition that get an event each.
+const EVENTS_MAX: usize = 200;
 
 /// What the leader knows at one moment.
 pub struct Facts<'a> {
@@ -54,7 +56,6 @@ pub struct Facts<'a> {
     pub in_touch: bool,
     /// The result of the last round of replica moves.
     pub repairs: &'a pb::Repairs,
-    pub certificate_remaining: Option<Duration>,
     pub now_unix_ms: u64,
 }
 
@@ -64,24 +65,72 @@ pub struct Condition {
     pub rule: &'static Rule,
     pub subjects: Vec<String>,
     pub count: u64,
+    /// The first objects, with the volumes and nodes that each concerns.
+    pub objects: Vec<(String, About)>,
+    /// What this case adds to the rule's action.
+    pub advice: String,
 }
 
-#[derive(Default)]
-struct Found(BTreeMap<&'static str, Condition>);
+/// The volume, disk or node that is being judged.
+#[derive(Clone, Copy)]
+enum Focus {
+    Cluster,
+    Volume(VolumeId),
+    Disk(DiskId),
+    Nodes(NodeId, Option<NodeId>),
+}
 
-impl Found {
+struct Found<'a> {
+    state: &'a State,
+    conditions: BTreeMap<&'static str, Condition>,
+    focus: Focus,
+}
+
+impl Found<'_> {
+    /// Attributes the following conditions.
+    fn on(&mut self, focus: Focus) -> &mut Self {
+        self.focus = focus;
+        self
+    }
+
     fn add(&mut self, rule: &'static Rule, holds: bool, subject: impl FnOnce() -> String) {
         if !holds {
             return;
         }
-        let condition = self.0.entry(rule.name).or_insert_with(|| Condition {
+        let condition = self.conditions.entry(rule.name);
+        let condition = condition.or_insert_with(|| Condition {
             rule,
             subjects: Vec::new(),
             count: 0,
+            objects: Vec::new(),
+            advice: String::new(),
         });
         condition.count += 1;
+        if condition.objects.len() >= EVENTS_MAX {
+            return;
+        }
+        let (subject, state, none) = (subject(), self.state, About::default());
         if condition.subjects.len() < SUBJECTS_MAX {
-            condition.subjects.push(subject());
+            condition.subjects.push(subject.clone());
+        }
+        let about = match self.focus {
+            Focus::Cluster => none,
+            Focus::Volume(volume) => none.volume(state, volume),
+            Focus::Disk(disk) => none.disk(state, disk),
+            Focus::Nodes(one, other) => other
+                .into_iter()
+                .fold(none.node(state, one), |a, n| a.node(state, n)),
+        };
+        condition.objects.push((subject, about));
+    }
+
+    fn add_certificate(
+        &mut self,
+        validity: Option<pb::CertificateValidity>,
+        owner: impl FnOnce() -> String,
+    ) {
+        if let Some((rule, detail)) = validity.and_then(certificates::judge) {
+            self.add(rule, true, || format!("{} ({detail})", owner()));
         }
     }
 }
@@ -89,35 +138,53 @@ impl Found {
 /// The conditions that hold, the most urgent first.
 pub fn judge(facts: &Facts<'_>) -> Vec<Condition> {
     let (view, state) = (facts.view, facts.view.state);
-    let mut found = Found::default();
+    let mut found = Found {
+        state,
+        conditions: BTreeMap::new(),
+        focus: Focus::Cluster,
+    };
     judge_members(&mut found, facts);
     for node in state.nodes() {
         let missed = is_missed(state, view, node) && !planted(PlantedBug::SilentNodesUnreported);
+        found.on(Focus::Nodes(node.id, None));
         found.add(&rules::NODE_SILENT, missed, || node.name.clone());
+        let host = view.host(node.id).filter(|_| state.has_disks(node.id));
+        found.add_certificate(host.and_then(|host| host.certificate), || {
+            format!("the storage daemon of {}", node.name)
+        });
     }
     for disk in state.disks() {
-        judge_disk(&mut found, facts, disk);
+        judge_disk(found.on(Focus::Disk(disk.id)), facts, disk);
     }
     if !planted(PlantedBug::BlockedPathsUnreported) {
         judge_data_paths(&mut found, view);
     }
     for (disk, volume) in view.unknown_replicas() {
         let name = || format!("volume {volume} on {}", disk_name(view, disk));
-        found.add(&rules::UNKNOWN_REPLICAS, true, name);
+        found
+            .on(Focus::Disk(disk))
+            .add(&rules::UNKNOWN_REPLICAS, true, name);
     }
     for pool in state.pools() {
         judge_pool(&mut found, view, pool);
     }
     for volume in state.volumes() {
+        found.on(Focus::Volume(volume.id));
         judge_replicas(&mut found, view, volume);
         judge_use(&mut found, facts, volume);
+    }
+    for (node, name, validity) in view.client_certificates() {
+        found.on(Focus::Nodes(node, None));
+        found.add_certificate(Some(validity), || format!("client {name}"));
     }
     for n in 0..facts.repairs.unplaced_total as usize {
         let named = facts.repairs.unplaced.get(n);
         let named = named.and_then(|u| state.volume(VolumeId::from_slice(&u.volume_id)?));
         let volume = || named.map_or_else(String::new, |volume| volume_name(state, volume));
+        found.on(named.map_or(Focus::Cluster, |volume| Focus::Volume(volume.id)));
         found.add(&rules::UNPLACED, true, volume);
     }
+    found.on(Focus::Cluster);
     for schedule in state.schedules().iter() {
         let name = || schedule.name.clone();
         found.add(&rules::SCHEDULE, is_behind(schedule), name);
@@ -140,16 +207,19 @@ pub fn judge(facts: &Facts<'_>) -> Vec<Condition> {
             name,
         );
     }
-    let remaining = facts.certificate_remaining;
-    let expires = remaining.is_some_and(|left| left < CERTIFICATE_REMAINING_MIN);
-    found.add(&rules::CERTIFICATE, expires, String::new);
+    for rule in [&rules::POOL_FULL, &rules::DISK_FULL] {
+        if let Some(condition) = found.conditions.get_mut(rule.name) {
+            let disks = state.disks().filter(|disk| is_nearly_full(view, disk));
+            condition.advice = space::advice(view, disks);
+        }
+    }
     let ordered = rules::ALL.iter();
     ordered
-        .filter_map(|rule| found.0.remove(rule.name))
+        .filter_map(|rule| found.conditions.remove(rule.name))
         .collect()
 }
 
-fn judge_members(found: &mut Found, facts: &Facts<'_>) {
+fn judge_members(found: &mut Found<'_>, facts: &Facts<'_>) {
     let led_for = facts.view.liveness.led_for(facts.view.now);
     let mut is_any_down = false;
     for member in facts.members {
@@ -170,7 +240,7 @@ fn judge_members(found: &mut Found, facts: &Facts<'_>) {
     );
 }
 
-fn judge_disk(found: &mut Found, facts: &Facts<'_>, disk: &Disk) {
+fn judge_disk(found: &mut Found<'_>, facts: &Facts<'_>, disk: &Disk) {
     let view = facts.view;
     let name = || disk_name(view, disk.id);
     let failed = view.liveness.disk(disk.id).failed;
@@ -196,9 +266,7 @@ fn judge_disk(found: &mut Found, facts: &Facts<'_>, disk: &Disk) {
             false => format!("{} (not reported by its daemon)", name()),
         }
     });
-    let (capacity, used) = view.space(disk);
-    let is_full = used.saturating_mul(100) > capacity.saturating_mul(DISK_USED_PERCENT);
-    let is_full = is_full || planted(PlantedBug::HealthyDisksReported);
+    let is_full = is_nearly_full(view, disk) || planted(PlantedBug::HealthyDisksReported);
     found.add(&rules::DISK_FULL, is_full, name);
     let has_new_bad_blocks = facts
         .board
@@ -206,9 +274,15 @@ fn judge_disk(found: &mut Found, facts: &Facts<'_>, disk: &Disk) {
     found.add(&rules::BAD_BLOCKS, has_new_bad_blocks, name);
 }
 
-fn judge_data_paths(found: &mut Found, view: &View<'_>) {
+fn is_nearly_full(view: &View<'_>, disk: &Disk) -> bool {
+    let (capacity, used) = view.space(disk);
+    used.saturating_mul(100) > capacity.saturating_mul(DISK_USED_PERCENT)
+}
+
+fn judge_data_paths(found: &mut Found<'_>, view: &View<'_>) {
     let verdict = &view.liveness.data_paths.verdict;
     for (disk, failure) in &verdict.unreachable {
+        found.on(Focus::Disk(*disk));
         found.add(&rules::DISK_UNREACHABLE, true, || {
             let address = view.state.disk(*disk).map_or("", |d| &d.data_address);
             let address = DataAddress::parse(address).host_port;
@@ -217,12 +291,14 @@ fn judge_data_paths(found: &mut Found, view: &View<'_>) {
         });
     }
     for (node, failure) in &verdict.isolated {
+        found.on(Focus::Nodes(*node, None));
         found.add(&rules::PATH_BROKEN, true, || {
             let (name, symptom) = (node_name(view, *node), failure.symptom());
             format!("{name} reaches no other node ({symptom})")
         });
     }
     for ((from, to), failure) in &verdict.broken {
+        found.on(Focus::Nodes(*from, Some(*to)));
         found.add(&rules::PATH_BROKEN, true, || {
             let (from, to) = (node_name(view, *from), node_name(view, *to));
             format!("{from} cannot reach {to} ({})", failure.symptom())
@@ -230,13 +306,15 @@ fn judge_data_paths(found: &mut Found, view: &View<'_>) {
     }
 }
 
-fn judge_pool(found: &mut Found, view: &View<'_>, pool: &Pool) {
+fn judge_pool(found: &mut Found<'_>, view: &View<'_>, pool: &Pool) {
     let state = view.state;
     let is_full = placement::is_full(state, view, &pool.spec);
+    found.on(Focus::Cluster);
     found.add(&rules::POOL_FULL, is_full, || pool.name.clone());
     if let expected @ 2.. = zones::expected(state, view, pool) {
         for volume in state.volumes().filter(|volume| volume.pool == pool.id) {
             let is_confined = zones::is_confined(state, volume, expected);
+            found.on(Focus::Volume(volume.id));
             found.add(&rules::ZONES_UNUSED, is_confined, || {
                 volume_name(state, volume)
             });
@@ -252,13 +330,14 @@ fn judge_pool(found: &mut Found, view: &View<'_>, pool: &Pool) {
         counts.then_some(node.name.as_str())
     });
     for node in unlabelled.collect::<BTreeSet<_>>() {
+        found.on(Focus::Cluster);
         found.add(&rules::NO_ZONES, true, || {
             format!("{node} in pool {}", pool.name)
         });
     }
 }
 
-fn judge_replicas(found: &mut Found, view: &View<'_>, volume: &Volume) {
+fn judge_replicas(found: &mut Found<'_>, view: &View<'_>, volume: &Volume) {
     let name = || volume_name(view.state, volume);
     let status = redundancy(view, volume).status;
     found.add(&rules::UNAVAILABLE, status == Status::Unavailable, name);
@@ -273,7 +352,7 @@ fn judge_replicas(found: &mut Found, view: &View<'_>, volume: &Volume) {
     found.add(&rules::UNMENDED, unmended > 0, name);
 }
 
-fn judge_use(found: &mut Found, facts: &Facts<'_>, volume: &Volume) {
+fn judge_use(found: &mut Found<'_>, facts: &Facts<'_>, volume: &Volume) {
     let (view, state) = (facts.view, facts.view.state);
     let name = || volume_name(state, volume);
     if let Some(primary) = state.writer(volume) {

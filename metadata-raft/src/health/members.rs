@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use ashlar_platform::input::size;
 
+use super::certificates;
 use super::rules::Rule;
 use crate::consensus::Consensus;
 use crate::consensus::survey::MemberFault;
@@ -43,7 +44,7 @@ pub const PARTITION: Rule = Rule {
     wait: Duration::from_secs(5 * 60),
     impact: Degraded,
     summary: "Metadata members cannot reach other members that are running",
-    action: "Check firewalls, network policies and DNS between the named members.",
+    action: "Check firewalls, network policies, DNS and the MTU between the named members.",
 };
 
 pub const CLOCK_SKEW: Rule = Rule {
@@ -70,14 +71,18 @@ pub(crate) fn findings(consensus: &Consensus) -> Vec<(&'static Rule, String)> {
     let survey = consensus.survey();
     let findings = survey.faults().filter_map(|(id, fault)| {
         let address = &members.iter().find(|member| member.id == id)?.address;
-        let (rule, detail) = describe(fault);
+        let (rule, detail) = describe(fault)?;
         Some((rule, format!("member {id} at {address} ({detail})")))
     });
     findings.collect()
 }
 
-fn describe(fault: &MemberFault) -> (&'static Rule, String) {
-    match fault {
+fn describe(fault: &MemberFault) -> Option<(&'static Rule, String)> {
+    let names = |peers: &[u64]| {
+        let peers: Vec<_> = peers.iter().map(|id| format!("member {id}")).collect();
+        peers.join(", ")
+    };
+    Some(match fault {
         MemberFault::StalledDisk { pending_ms } => (
             &DISK_STALLED,
             format!("a sync has not returned for {}", span(*pending_ms)),
@@ -88,21 +93,26 @@ fn describe(fault: &MemberFault) -> (&'static Rule, String) {
             (&DISK_FULL, format!("{} free", size::format(*free_bytes)))
         }
         MemberFault::Recovering(damage) => (&RECOVERING, damage.clone()),
-        MemberFault::Partitioned(peers) => {
-            let peers: Vec<_> = peers.iter().map(|id| format!("member {id}")).collect();
-            (&PARTITION, format!("cannot reach {}", peers.join(", ")))
-        }
+        MemberFault::Partitioned(peers) => (&PARTITION, format!("cannot reach {}", names(peers))),
+        MemberFault::Lossy(peers) => (
+            &PARTITION,
+            format!(
+                "large packets to or from {} are lost: check the MTU",
+                names(peers)
+            ),
+        ),
+        MemberFault::Certificate(validity) => certificates::judge(*validity)?,
         MemberFault::ClockOffset { ahead_ms } => {
             let side = if *ahead_ms > 0 { "ahead" } else { "behind" };
             let offset = span(ahead_ms.unsigned_abs());
             (&CLOCK_SKEW, format!("its clock is {offset} {side}"))
         }
         MemberFault::ClockRejects(why) => (&CLOCK_SKEW, format!("by its clock, {why}")),
-    }
+    })
 }
 
 /// A duration, rounded to its largest useful unit.
-fn span(ms: u64) -> String {
+pub(super) fn span(ms: u64) -> String {
     let (unit_ms, unit) = match ms / 1000 {
         0..120 => (1000, "s"),
         120..7200 => (60_000, "min"),

@@ -11,10 +11,12 @@
 //! - A new leader reports no `ok` before it has the evidence.
 
 pub(crate) mod advice;
+mod certificates;
 pub(crate) mod departure;
 mod evaluate;
 pub(crate) mod members;
 pub(crate) mod rules;
+pub(crate) mod space;
 pub(crate) mod status;
 #[cfg(test)]
 mod tests;
@@ -24,7 +26,6 @@ pub(crate) mod waits;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use ashlar_platform::identity;
 use ashlar_platform::observe::Scrape;
 use ashlar_proto::rpc::metadata as pb;
 
@@ -37,6 +38,7 @@ use crate::leader::io_stats::IoStats;
 use crate::leader::liveness::View;
 use crate::leader::onsets::Onsets;
 use crate::metrics;
+use crate::model::events::{Kind, Observation};
 
 /// The conditions of nodes, disks, data paths, pools and volumes, without their durations. It reads
 /// no clock and does no I/O.
@@ -49,7 +51,6 @@ pub fn conditions(view: &View<'_>) -> Vec<Alert> {
         member_findings: &[],
         in_touch: true,
         repairs: &pb::Repairs::default(),
-        certificate_remaining: None,
         now_unix_ms: 0,
     });
     report(&Onsets::default(), view.now, conditions).alerts
@@ -63,6 +64,30 @@ pub(crate) fn awaits_reports(cx: &Context) -> bool {
 
 /// Evaluates the cluster's health. Only the leader has the facts for it.
 pub(crate) fn cluster_health(cx: &Context) -> HealthReport {
+    with_conditions(cx, |view, conditions| {
+        track_waits(&cx.leader.onsets, view);
+        report(&cx.leader.onsets, view.now, conditions)
+    })
+}
+
+/// The conditions that hold now, as one observation per object.
+pub(crate) fn faults(cx: &Context) -> Vec<Observation> {
+    let now_unix_ms = crate::clock::unix_ms();
+    let mut faults = Vec::new();
+    for Condition { rule, objects, .. } in with_conditions(cx, |_, conditions| conditions) {
+        for (subject, about) in objects {
+            // The part in parentheses may change while the fault lasts.
+            let (object, note) = subject.split_at(subject.find(" (").unwrap_or(subject.len()));
+            faults.push(Observation {
+                detail: format!("{}{note}", rule.summary),
+                ..Observation::new(Kind::Fault, rule.name, object.into(), about, now_unix_ms)
+            });
+        }
+    }
+    faults
+}
+
+fn with_conditions<T>(cx: &Context, f: impl FnOnce(&View<'_>, Vec<Condition>) -> T) -> T {
     let members = cx.consensus.cluster().members;
     let silence = cx.consensus.member_silence();
     let findings = members::findings(&cx.consensus);
@@ -78,12 +103,10 @@ pub(crate) fn cluster_health(cx: &Context) -> HealthReport {
             member_findings: &findings,
             in_touch,
             repairs: &repairs,
-            certificate_remaining: identity::remaining(),
             now_unix_ms: crate::clock::unix_ms(),
         });
         drop(board);
-        track_waits(&cx.leader.onsets, view);
-        report(&cx.leader.onsets, view.now, conditions)
+        f(view, conditions)
     })
 }
 
@@ -142,7 +165,7 @@ fn report(onsets: &Onsets, now: Instant, conditions: Vec<Condition>) -> HealthRe
             subjects: condition.subjects,
             count: condition.count,
             impact: rule.impact,
-            action: rule.action.to_owned(),
+            action: rule.action.to_owned() + &condition.advice,
         });
     }
     report

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::members;
+use super::{certificates, members};
 use crate::dashboard::view::ClusterHealth::{self, Degraded, Impaired, Ok};
 
 /// A kind of condition.
@@ -320,20 +320,12 @@ pub const BAD_BLOCKS: Rule = Rule {
     action: "The blocks are repaired from other replicas. Replace a disk that does it again.",
 };
 
-pub const CERTIFICATE: Rule = Rule {
-    name: "AshlarCertificateExpires",
-    severity: "warning",
-    wait: Duration::from_secs(60 * 60),
-    impact: Ok,
-    summary: "The certificate of the leader expires within 14 days",
-    action: "Renew the certificates. `ashlar certs show DIR` shows when one expires.",
-};
-
 /// All rules, the most urgent first.
 pub const ALL: &[&Rule] = &[
     &NO_QUORUM,
     &FILE_MISSING,
     &HOST_FULL,
+    &certificates::EXPIRED,
     &UNAVAILABLE,
     &ROLLED_BACK,
     &WAITS,
@@ -369,5 +361,5 @@ pub const ALL: &[&Rule] = &[
     &SLOW,
     &members::DISK_SLOW,
     &BAD_BLOCKS,
-    &CERTIFICATE,
+    &certificates::EXPIRES,
 ];

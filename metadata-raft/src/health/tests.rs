@@ -200,7 +200,6 @@ impl World {
             member_findings: &[],
             in_touch: self.in_touch,
             repairs: &self.repairs,
-            certificate_remaining: None,
             now_unix_ms: 0,
         });
         report(&self.onsets, self.now, conditions)

@@ -118,7 +118,7 @@ impl VolumeHealth {
             Cause::Unrecoverable(blocks) => {
                 format!("the last scrub found {blocks} unrecoverable block(s)")
             }
-            Cause::Errors => "its client reports failed requests".to_owned(),
+            Cause::Errors => "requests failed in the last 10 minutes".to_owned(),
             Cause::Stalled => return "its client completes no requests".to_owned(),
             Cause::Opening => return "its client has not finished opening it".to_owned(),
             Cause::CutOff(disk) => format!("its client cannot reach {}", disk_name(view, disk)),

@@ -12,6 +12,7 @@ use ashlar_proto::limits::Limits;
 use ashlar_proto::placement::Placement;
 use serde::{Deserialize, Serialize};
 
+use super::events::Observation;
 use super::recovery::RestoreStep;
 use super::{
     Answer, CloneVolume, CreateVolume, Feature, ModifyVolume, Operation, Parent, Refusal, Response,
@@ -59,6 +60,7 @@ pub(crate) enum Action {
         to: PoolId,
         now_unix_ms: u64,
     },
+    RecordEvents(Vec<Observation>),
 }
 
 /// What a new volume starts with.
@@ -112,6 +114,7 @@ impl Action {
             }
             | Self::EndMoves { volume: _, held: _ } => Feature::FamilyMoves.level(),
             Self::SpreadZones { pool: _, spread: _ } => Feature::PoolSettings.level(),
+            Self::RecordEvents(_) => Feature::Events.level(),
         }
     }
 
@@ -125,6 +128,7 @@ impl Action {
             Self::EndMoves { .. } => 204,
             Self::SpreadZones { .. } => 205,
             Self::MigrateFamily { .. } => 206,
+            Self::RecordEvents(_) => 207,
         }
     }
 
@@ -170,6 +174,10 @@ impl Action {
                 to,
                 now_unix_ms,
             } => state.migrate_family(*volume, *to, *now_unix_ms),
+            Self::RecordEvents(all) => {
+                all.iter().for_each(|seen| state.events.record(seen));
+                Ok(Answer::Done)
+            }
         }
     }
 
@@ -199,7 +207,8 @@ impl Action {
             Self::CutParent { .. }
             | Self::EndMoves { .. }
             | Self::SpreadZones { .. }
-            | Self::MigrateFamily { .. } => {
+            | Self::MigrateFamily { .. }
+            | Self::RecordEvents(_) => {
                 return None;
             }
         })

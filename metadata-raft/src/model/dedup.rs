@@ -62,6 +62,10 @@ impl RecentAnswers {
 }
 
 impl State {
+    pub(crate) fn has_answered(&self, request: &RequestKey) -> bool {
+        self.answers.get(request).is_some()
+    }
+
     /// The answer that applying `command` would repeat, if an earlier attempt was applied.
     pub(crate) fn remembered_answer(&self, command: &Command) -> Option<Answer> {
         let known = self.answers.get(&command.request)?;

@@ -52,6 +52,7 @@ pub(crate) enum Feature {
     PoolSettings,
     /// A scrub before the replica count is lowered.
     VerifiedRemoval,
+    Events,
 }
 
 impl Feature {
@@ -77,6 +78,7 @@ impl Feature {
             | Self::Weights => 5,
             Self::Extensions => 6,
             Self::FamilyMoves | Self::PoolSettings | Self::VerifiedRemoval => 7,
+            Self::Events => 8,
             // The protocol crate publishes these.
             Self::Floors => floor::LEVEL,
             Self::BackupRequests => backup_request::LEVEL,

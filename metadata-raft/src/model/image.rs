@@ -93,6 +93,7 @@ impl State {
             trash_retentions: self.trash_retentions.clone(),
             pool_settings: self.pool_settings.clone(),
             mirrors: self.mirrors.clone(),
+            events: self.events.clone(),
             ..Self::default()
         }
     }
@@ -217,6 +218,10 @@ impl State {
         for (pool, settings) in &self.pool_settings {
             let json = serde_json::to_string(settings).map_err(io::Error::from)?;
             put(Record::PoolSettings(*pool, json))?;
+        }
+        for event in self.events.iter() {
+            let json = serde_json::to_string(event).map_err(io::Error::from)?;
+            put(Record::Event(json))?;
         }
         let bytes = bincode::serde::encode_to_vec(Record::End(count), config())?;
         out.write_all(&(bytes.len() as u32).to_le_bytes())?;
@@ -347,6 +352,10 @@ impl State {
             Record::PoolSettings(pool, json) => {
                 let settings = serde_json::from_str(&json).map_err(io::Error::from)?;
                 self.pool_settings.insert(pool, settings);
+            }
+            Record::Event(json) => {
+                let event = serde_json::from_str(&json).map_err(io::Error::from)?;
+                self.events.insert(event);
             }
             Record::End(_) => {}
         }

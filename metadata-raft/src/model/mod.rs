@@ -15,12 +15,14 @@ mod cluster;
 mod dedup;
 mod departure;
 mod drain;
+pub(crate) mod events;
 mod feature;
 mod floors;
 mod image;
 mod indexes;
 mod invariants;
 pub mod mirror;
+pub(crate) mod notable;
 mod pool_settings;
 mod rebuilt;
 pub mod recovery;
@@ -130,6 +132,7 @@ pub struct State {
     pool_settings: BTreeMap<PoolId, pool_settings::PoolSettings>,
     mirrors: mirror::Mirrors,
     tickets: Tickets,
+    events: events::EventLog,
     /// What every member, daemon and volume client speaks, and the release that raised it; `None`: the first level.
     level: Option<(u32, String)>,
 

@@ -106,6 +106,7 @@ pub fn volume(state: &State, volume: &Volume) -> pb::Volume {
                 waits_for: String::new(),
             })
         }),
+        used_bytes: None,
         idle_since_unix_ms: state.idle_since(volume.id).unwrap_or(0),
         sharing: state.sharing(volume.id).map(sharing),
         floor: (state.supports(Feature::Floors)).then(|| {

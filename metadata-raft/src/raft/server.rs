@@ -282,9 +282,15 @@ impl pb::raft_server::Raft for RaftServer {
         &self,
         request: Request<pb::ProbeRequest>,
     ) -> Result<Response<pb::ProbeResponse>, Status> {
-        let request = request.get_ref();
+        let request = request.into_inner();
         self.check_receiver(&request.cluster_id, request.member)?;
-        let report = self.vitals.as_ref().map(|v| Response::new(v.report()));
+        let report = self.vitals.as_ref().map(|vitals| {
+            Response::new(pb::ProbeResponse {
+                overview: vitals.overview().filter(|_| !request.padding.is_empty()),
+                padding: request.padding,
+                ..vitals.report()
+            })
+        });
         report.ok_or_else(|| Status::unimplemented("this member collects no evidence"))
     }
 

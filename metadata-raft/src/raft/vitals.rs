@@ -51,6 +51,7 @@ struct Observed {
     is_muted: bool,
     /// The fields of the report that the monitor fills.
     published: pb::ProbeResponse,
+    overview: Option<pb::Overview>,
 }
 
 /// Faults that a test injects into one member.
@@ -63,6 +64,8 @@ pub(crate) struct Faults {
     pub clock_offset_ms: i64,
     /// Members to which no message is sent.
     pub cut_off: Vec<MemberId>,
+    /// Members that do not respond to large probes.
+    pub lossy: Vec<MemberId>,
 }
 
 /// See the module.
@@ -166,6 +169,18 @@ impl Vitals {
     /// Changes the fields of the report that are measured elsewhere.
     pub fn publish(&self, change: impl FnOnce(&mut pb::ProbeResponse)) {
         change(&mut self.observed().published);
+    }
+
+    /// Keeps a leader's overview of the cluster, unless a newer one is known.
+    pub fn hear_overview(&self, overview: pb::Overview) {
+        let known = &mut self.observed().overview;
+        if known.as_ref().is_none_or(|k| k.unix_ms <= overview.unix_ms) {
+            *known = Some(overview);
+        }
+    }
+
+    pub fn overview(&self) -> Option<pb::Overview> {
+        self.observed().overview.clone()
     }
 
     /// This member's evidence, as of now.

@@ -89,6 +89,11 @@ macro_rules! routed {
                 count_call("get_cluster", call).await
             }
 
+            async fn get_view(&self, request: Request<pb::GetViewRequest>) -> Reply<pb::View> {
+                let call = async { views::serve(&self.0, request).await.map(Response::new) };
+                count_call("get_view", call).await
+            }
+
             async fn watch_volumes(
                 &self,
                 request: Request<pb::WatchVolumesRequest>,
@@ -161,7 +166,6 @@ routed! {
     tickets::get_ticket_policy: pb::GetTicketPolicyRequest => pb::Tickets;
     tickets::set_ticket_policy: pb::SetTicketPolicyRequest => pb::Tickets;
     tickets::rotate_ticket_key: pb::RotateTicketKeyRequest => pb::Tickets;
-    views::get_view: pb::GetViewRequest => pb::View;
     attach::open_volume: pb::OpenVolumeRequest => pb::OpenVolumeResponse;
     attach::close_volume: pb::CloseVolumeRequest => pb::Volume;
     clones::flatten_volume: pb::FlattenVolumeRequest => pb::Volume;

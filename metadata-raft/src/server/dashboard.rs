@@ -12,8 +12,7 @@ use tonic::{Request, Status};
 
 use crate::context::Context;
 use crate::dashboard::{Answering, Dashboard, Token};
-use crate::rpc::router::{ATTEMPT_TIMEOUT, route};
-use crate::rpc::views::get_view;
+use crate::rpc::views;
 
 /// See [`super::Member::serve_dashboard`].
 pub async fn serve_dashboard(
@@ -41,11 +40,7 @@ async fn view_for(
     caller: Caller,
     question: pb::GetViewRequest,
 ) -> Result<pb::View, Status> {
-    cx.consensus.check_recovered("get_view")?;
     let mut request = Request::new(question);
     request.extensions_mut().insert(caller);
-    route(cx, ATTEMPT_TIMEOUT, request, |cx, r| {
-        Box::pin(get_view(cx, r))
-    })
-    .await
+    views::serve(cx, request).await
 }

@@ -25,9 +25,9 @@ use super::bootstrap::{self, join_cluster};
 use super::data_directory::{self, DataDirectory};
 use super::member::Member;
 use super::metrics::report_health;
-use super::monitor;
 use super::options::Options;
 use super::role_tracker::follow_role;
+use super::{large_probes, monitor, overviews};
 use crate::backup;
 use crate::clock::{Timekeeper, wall_ms};
 use crate::consensus::peers::{MESSAGE_BYTES_MAX, Peers};
@@ -45,8 +45,8 @@ use crate::raft::timers::{self, Contact};
 use crate::raft::types::Raft;
 use crate::raft::vitals::{STALL, Vitals};
 use crate::reconcilers::cluster::{
-    departed, feature_level, io_history, joint_consensus, member_addresses, metadata_backup,
-    node_gc, ticket_keys,
+    departed, events, feature_level, io_history, joint_consensus, member_addresses,
+    metadata_backup, node_gc, ticket_keys,
 };
 use crate::reconcilers::schedule;
 use crate::reconcilers::volume::{
@@ -56,6 +56,9 @@ use crate::rpc::service::Service;
 
 /// Time for open calls to end when the process stops.
 const STOP_DEADLINE: Duration = Duration::from_secs(2);
+
+/// Time for a stopping leader to commit its last events.
+const EVENTS_DEADLINE: Duration = Duration::from_millis(500);
 
 /// Why a member cannot start or continue.
 #[derive(Debug, thiserror::Error)]
@@ -221,6 +224,8 @@ impl Running {
                 options.data.clone(),
             )),
             Box::pin(monitor::watch_members(cx.clone(), timekeeper)),
+            Box::pin(large_probes::run(cx.clone())),
+            Box::pin(overviews::run(cx.clone())),
             Box::pin(timers::run(options.id, raft, contact.clone())),
             Box::pin(follow_role(cx.clone(), role.clone(), contact)),
             Box::pin(joint_consensus::run(cx.clone())),
@@ -240,6 +245,7 @@ impl Running {
             Box::pin(snapshot_gc::run(cx.clone())),
             Box::pin(trash::run(cx.clone(), Some(options.data.clone()))),
             Box::pin(io_history::run(cx.clone())),
+            Box::pin(events::run(cx.clone())),
             Box::pin(ticket_keys::run(cx.clone())),
             Box::pin(keys.replicate()),
             Box::pin(schedule::run(cx.clone())),
@@ -292,7 +298,9 @@ impl Running {
 
     /// Transfers the leadership, finishes open calls and stops.
     pub async fn stop(self) {
-        self.member.context.consensus.step_down().await;
+        let consensus = &self.member.context.consensus;
+        let _ = tokio::time::timeout(EVENTS_DEADLINE, events::commit(consensus)).await;
+        consensus.step_down().await;
         self.finish().await;
     }
 

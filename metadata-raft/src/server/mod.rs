@@ -6,11 +6,13 @@ mod dashboard;
 mod data_directory;
 #[cfg(feature = "fuzzing")]
 pub mod fuzz;
+mod large_probes;
 mod lifecycle;
 mod member;
 mod metrics;
 mod monitor;
 mod options;
+mod overviews;
 mod rejoin;
 mod role_tracker;
 #[doc(hidden)]

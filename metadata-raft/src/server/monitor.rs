@@ -91,6 +91,11 @@ pub(super) async fn watch_members(cx: Arc<Context>, mut timekeeper: Timekeeper) 
     let mut failures = BTreeMap::new();
     let mut transferred_at: Option<Instant> = None;
     loop {
+        let validity = identity::validity_report().unwrap_or_default();
+        cx.consensus.vitals().publish(|report| {
+            report.certificate_remaining_seconds = validity.remaining_seconds;
+            report.certificate_lifetime_seconds = validity.lifetime_seconds;
+        });
         let cluster = cx.consensus.cluster();
         let others = cluster.members.iter().filter(|m| m.id != cx.consensus.id());
         let probes = others.map(|member| probe(&cx, &cluster, member).map(|r| (member.id, r)));
@@ -130,6 +135,7 @@ async fn probe(cx: &Context, cluster: &metadata::Cluster, member: &metadata::Mem
     let request = pb::ProbeRequest {
         cluster_id: cluster.cluster_id.clone(),
         member: member.id,
+        padding: Vec::new(),
     };
     let sent = monotonic::now();
     let response = tokio::time::timeout(PROBE_TIMEOUT, client.probe(request)).await;

@@ -29,6 +29,9 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(60);
 /// Time for an answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long a failed request is reported. The alert `AshlarVolumeErrors` has the same window.
+const ERRORS_REPORTED: Duration = Duration::from_secs(600);
+
 /// Reports until it is dropped.
 pub struct Reporting(JoinHandle<()>);
 
@@ -56,18 +59,46 @@ pub(crate) fn report_except(
 #[derive(Default)]
 struct Baseline(BTreeMap<usize, VolumeStats>);
 
+/// By the place of a volume: its count of failed requests, and when that last grew.
+#[derive(Default)]
+struct LastErrors(BTreeMap<usize, (u64, Instant)>);
+
+impl LastErrors {
+    fn update(&mut self, now: Instant, volumes: &[VolumeStats]) {
+        let failed = volumes.iter().filter(|volume| volume.errors > 0);
+        let last = failed.map(|volume| match self.0.get(&volume.index) {
+            Some(known) if known.0 == volume.errors => (volume.index, *known),
+            _ => (volume.index, (volume.errors, now)),
+        });
+        self.0 = last.collect();
+    }
+
+    fn is_recent(&self, now: Instant, index: usize) -> bool {
+        let last = self.0.get(&index);
+        last.is_some_and(|(_, at)| now - *at < ERRORS_REPORTED)
+    }
+}
+
 async fn run(host: Host, client: ClientId, snapshots: BTreeSet<usize>) {
     let (mut told, mut since) = (Baseline::default(), Instant::now());
-    let mut pause = INTERVAL_DEFAULT;
+    let (mut pause, mut last_errors) = (INTERVAL_DEFAULT, LastErrors::default());
     loop {
         tokio::time::sleep(pause).await;
         let now = Instant::now();
         let mut volumes = host.stats(false).await.volumes;
         volumes.retain(|volume| !snapshots.contains(&volume.index));
+        last_errors.update(now, &volumes);
+        let activity = |volume: &VolumeStats| {
+            Some(pb::VolumeActivity {
+                recent_errors: last_errors.is_recent(now, volume.index),
+                ..told.news(volume)?
+            })
+        };
         let request = pb::ReportActivityRequest {
             client_id: client.to_vec(),
             period_ms: u32::try_from((now - since).as_millis()).unwrap_or(u32::MAX),
-            volumes: volumes.iter().filter_map(|v| told.news(v)).collect(),
+            volumes: volumes.iter().filter_map(activity).collect(),
+            certificate: ashlar_platform::identity::validity_report(),
             speaks_level: level::spoken(),
         };
         let (at, mut member) = host.members().client();
@@ -116,6 +147,7 @@ impl Baseline {
             errors: now.errors.saturating_sub(before.errors),
             unconnected_disk_ids: unconnected(now),
             opening: !now.serving,
+            recent_errors: false,
         })
     }
 }
@@ -149,6 +181,23 @@ fn since(before: &Histogram, now: &Histogram) -> (u64, u64, u64) {
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_error_is_reported_for_ten_minutes_or_until_the_volume_is_reopened() {
+        let (mut last, began) = (LastErrors::default(), Instant::now());
+        let mut is_recent = |seconds, errors| {
+            let now = began + Duration::from_secs(seconds);
+            let volume = VolumeStats {
+                errors,
+                ..VolumeStats::default()
+            };
+            last.update(now, &[volume]);
+            last.is_recent(now, 0)
+        };
+        let steps = [(0, 0), (1, 1), (600, 1), (601, 1), (700, 2), (701, 0)];
+        let found = steps.map(|(seconds, errors)| is_recent(seconds, errors));
+        assert_eq!(found, [false, true, true, false, true, false]);
+    }
 
     fn stats(index: usize, writes: &[u64]) -> VolumeStats {
         let mut stats = VolumeStats {

@@ -21,7 +21,7 @@ mod verify;
 
 pub use files::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, LoadError};
 pub use name::{ANY, DOMAIN, Identity, NameError};
-pub use tls::{Credentials, Tls, lifetime, remaining};
+pub use tls::{Credentials, Tls, lifetime, remaining, validity_report};
 pub use verify::{PeerError, Validity};
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use ashlar_proto::access::Role;
+use ashlar_proto::rpc::metadata::CertificateValidity;
 use rustls::client::Resumption;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::CertificateDer;
@@ -47,6 +48,15 @@ pub fn remaining() -> Option<Duration> {
 /// The whole validity period of that certificate; `None` without TLS.
 pub fn lifetime() -> Option<Duration> {
     Some(first_to_expire()?.1)
+}
+
+/// The validity of that certificate, as processes report it to the leader; `None` without TLS.
+pub fn validity_report() -> Option<CertificateValidity> {
+    let (remaining, lifetime) = first_to_expire()?;
+    Some(CertificateValidity {
+        remaining_seconds: remaining.as_secs(),
+        lifetime_seconds: lifetime.as_secs(),
+    })
 }
 
 /// Whether a certificate that is valid for so long is to be pointed out in the log.

@@ -91,7 +91,7 @@ impl ClientTrouble {
         let trouble = Trouble {
             at: now,
             stall: Duration::from_micros(report.stall_us),
-            has_errors: report.errors > 0,
+            has_errors: report.errors > 0 || report.recent_errors,
             opening_since: report.opening.then_some(opening_since),
             unconnected_since: disks.map(|d| (d, since(d).unwrap_or(now))).collect(),
         };

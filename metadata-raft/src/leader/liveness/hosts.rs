@@ -1,4 +1,5 @@
-//! Reports of storage daemons about their hosts: the I/O back end, and the state of disk files.
+//! Reports of storage daemons about their hosts: the I/O back end, the certificate, and the state of
+//! disk files.
 //!
 //! Invariant: a report on a disk file counts only from the disk's own node, and only while that
 //! node is alive. The next heartbeat replaces it.
@@ -18,6 +19,7 @@ const TEXT_MAX: usize = 512;
 pub(crate) struct Host {
     pub io_backend: String,
     pub io_backend_reason: String,
+    pub certificate: Option<pb::CertificateValidity>,
     files: BTreeMap<DiskId, pb::DiskFileStatus>,
 }
 
@@ -37,6 +39,7 @@ impl Host {
         Self {
             io_backend: bounded(&request.io_backend),
             io_backend_reason: bounded(&request.io_backend_reason),
+            certificate: request.certificate,
             files: files.collect(),
         }
     }

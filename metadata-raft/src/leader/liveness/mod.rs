@@ -9,6 +9,7 @@
 //! - A new leader presumes all nodes alive for one grace period. That is no evidence of health.
 //! - A stall of the leader does not count against any node ([`Liveness::look`]).
 
+pub(crate) mod certificates;
 pub(crate) mod client_levels;
 pub(crate) mod client_trouble;
 pub mod data_paths;
@@ -131,6 +132,7 @@ pub struct Liveness {
     pub(crate) data_paths: DataPaths,
     pub(crate) hosts: BTreeMap<NodeId, Host>,
     pub(crate) client_trouble: ClientTrouble,
+    pub(crate) client_certificates: certificates::ClientCertificates,
     pub(crate) outages: Outages,
     pub(crate) unknown_replicas: UnknownReplicas,
     #[cfg(test)]
@@ -523,6 +525,7 @@ impl View<'_> {
     /// Bytes that a volume and its snapshots use, summed over all replicas.
     pub fn volume_bytes(&self, volume: &Volume) -> u64 {
         let disks = volume.disks().into_iter();
+        let disks = disks.filter(|disk| !self.is_gone(*disk));
         disks.map(|disk| self.replica_bytes(disk, volume.id)).sum()
     }
 

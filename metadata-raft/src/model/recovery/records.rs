@@ -40,6 +40,8 @@ pub(super) fn checked(mut state: State) -> Result<State, ImageError> {
             false => VolumeRecord::default(),
         });
     state.verifications.clear();
+    // The new cluster may have a lower feature level, or events of its own.
+    state.events = Default::default();
     state.departures = Default::default();
     state.topology.forget_generations();
     // Replicas may have been dropped and created again since the backup.
@@ -189,6 +191,7 @@ impl RestoreStep {
                 Record::TrashRetention(..) | Record::Trashed(..) => Feature::Trash.level(),
                 Record::Mirror(_) | Record::RetiredEpoch(_) => Feature::Mirrors.level(),
                 Record::PoolSettings(..) => Feature::PoolSettings.level(),
+                Record::Event(_) => Feature::Events.level(),
                 Record::Followed(..) => Feature::MirrorSuccession.level(),
                 Record::Verification(..) => Feature::BackupVerification.level(),
                 Record::Returning(..) => Feature::Handover.level(),

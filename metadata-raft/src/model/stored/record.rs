@@ -62,6 +62,8 @@ pub(in crate::model) enum Record {
     Whole(VolumeId, String),
     /// `PoolSettings` as JSON.
     PoolSettings(PoolId, String),
+    /// An `Event` as JSON. They follow in the order of their revisions.
+    Event(String),
 }
 
 /// One remembered answer.

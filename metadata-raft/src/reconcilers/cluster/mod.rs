@@ -1,6 +1,7 @@
 //! Reconcilers of members, nodes and cluster-wide state.
 
 pub(crate) mod departed;
+pub(crate) mod events;
 pub(crate) mod feature_level;
 pub(crate) mod io_history;
 pub(crate) mod joint_consensus;

@@ -4,17 +4,17 @@
 //! - Every attempted mutation is logged by the member that executed it. If none did, or the caller
 //!   disconnected, the member that received the request logs it.
 //! - A record contains no request contents except names and ids.
+//! - The leader's records also enter the event log.
 
 use ashlar_platform::telemetry::{self, Parent};
 use tonic::{Code, Status};
 
 use super::origin::Origin;
 use super::request_scope::{self, Scope};
-use crate::audit_log::recent::RecentAudit;
 use crate::clock::unix_ms;
+use crate::consensus::Consensus;
 use crate::context::Context;
-use crate::dashboard::view::Entry;
-use crate::raft::types::MemberId;
+use crate::model::events::{About, Kind, Observation};
 
 /// Length of a valid request id.
 const REQUEST_ID_BYTES: usize = 16;
@@ -22,14 +22,24 @@ const REQUEST_ID_BYTES: usize = 16;
 /// Limit on the logged reason, which may quote the request.
 const REASON_CHARS_MAX: usize = 1024;
 
+/// The RPCs that daemons and volume clients call in their ordinary work.
+const ROUTINE: [&str; 6] = [
+    "RegisterNode",
+    "RegisterDisk",
+    "OpenVolume",
+    "CloseVolume",
+    "ChangeReplicas",
+    "SetVolumeFormat",
+];
+
 /// A call in progress. It is logged even if the caller disconnects.
 pub(crate) struct AuditRecord<'a> {
-    member: MemberId,
-    recent: &'a RecentAudit,
+    consensus: &'a Consensus,
     origin: &'a Origin,
     method: &'static str,
     /// Described before the call, while a deleted object still has its name.
     object: String,
+    about: About,
     request_id: String,
     /// The request changes nothing, so only a failure is logged.
     is_known: bool,
@@ -46,11 +56,11 @@ impl<'a> AuditRecord<'a> {
     ) -> Option<Self> {
         let (object, state) = (scope.object?, cx.consensus.state());
         Some(Self {
-            member: cx.consensus.id(),
-            recent: &cx.recent_audit,
+            consensus: &cx.consensus,
             origin,
             method: method.rsplit('/').next().unwrap_or(method),
             object: object.describe(&state),
+            about: scope.about(&state),
             is_known: object.is_known(&state),
             request_id: hex::encode(
                 &scope.request_id[..scope.request_id.len().min(REQUEST_ID_BYTES)],
@@ -62,11 +72,11 @@ impl<'a> AuditRecord<'a> {
     /// ReadState is the only audited read, because the state contains secrets.
     pub fn of_reading(cx: &'a Context, origin: &'a Origin) -> Self {
         Self {
-            member: cx.consensus.id(),
-            recent: &cx.recent_audit,
+            consensus: &cx.consensus,
             origin,
             method: "ReadState",
             object: "the whole state".to_owned(),
+            about: About::default(),
             request_id: String::new(),
             is_known: false,
             ended: false,
@@ -97,17 +107,20 @@ impl<'a> AuditRecord<'a> {
         let (method, object, request_id) = (self.method, &self.object, &self.request_id);
         let outcome = crate::metrics::code_name(code);
         let why = request_scope::shown(why, REASON_CHARS_MAX);
-        tracing::info!(target: "audit", member = self.member, role, name, address, method, object, request_id, outcome, why);
-        self.recent.add(Entry {
-            unix_ms: unix_ms(),
-            role: role.to_owned(),
-            name: name.to_owned(),
-            address,
-            method: method.to_owned(),
-            object: object.clone(),
-            outcome: outcome.to_owned(),
-            why,
-        });
+        tracing::info!(target: "audit", member = self.consensus.id(), role, name, address, method, object, request_id, outcome, why);
+        if !self.consensus.is_leader() {
+            return;
+        }
+        let kind = match ROUTINE.contains(&method) {
+            true => Kind::Client,
+            false => Kind::Request,
+        };
+        let mut seen =
+            Observation::new(kind, method, object.clone(), self.about.clone(), unix_ms());
+        seen.topic.caller = Some((role.to_owned(), name.to_owned()));
+        seen.topic.outcome = outcome.to_owned();
+        (seen.address, seen.detail) = (address, why);
+        self.consensus.outbox().add(seen);
     }
 }
 

@@ -4,4 +4,5 @@ pub(crate) mod audit;
 pub(crate) mod authorize;
 pub(crate) mod origin;
 pub(crate) mod request_scope;
+mod subjects;
 pub(crate) mod worker_roles;

@@ -11,7 +11,7 @@ use crate::model::{Departure, State, validate};
 use crate::rpc::convert::attacher;
 
 /// Objects that are listed by name. Further ones are only counted.
-const LISTED_MAX: usize = 16;
+pub(super) const LISTED_MAX: usize = 16;
 
 /// The parts of a request that authorization and auditing need.
 #[derive(Clone, Copy, Debug)]

@@ -3,12 +3,15 @@
 //! Invariants:
 //! - A view makes one pass under the state's read lock, and responses are paged.
 //! - No quorum confirms a view, so a leader without one can be inspected (`in_touch`).
+//! - The addressed member serves `v1/member` and `v1/member/events` itself.
 //! - Version 1 has no health `unknown`. A view that would need it fails as unavailable, and the
 //!   router retries it until the new leader has the reports.
 
+mod events;
 mod explain;
+mod member;
 mod nodes;
-mod overview;
+pub(crate) mod overview;
 mod protection;
 mod query;
 mod usage;
@@ -20,10 +23,11 @@ use std::time::Instant;
 use ashlar_proto::ids::ReplicaState;
 use ashlar_proto::rpc::metadata as pb;
 use serde::{Deserialize, Serialize};
-use tonic::Status;
+use tonic::{Request, Status};
 
 use self::overview::{history, overview};
 use self::volumes::rebuilds;
+use super::router::{ATTEMPT_TIMEOUT, route};
 use crate::consensus::fault::Fault;
 use crate::context::Context;
 use crate::dashboard::view;
@@ -32,7 +36,8 @@ use crate::leader::liveness::View;
 use crate::model::State;
 
 const VIEWS: &str = "v1/overview, v1/health, v1/history, v1/nodes, v1/volumes, v1/rebuilds, v1/snapshots, \
-     v1/schedules, v1/backups, v1/mirrors, v1/audit, v1/usage, v1/volume, v1/trash, v1/explain and v1/unknown-replicas";
+     v1/schedules, v1/backups, v1/mirrors, v1/audit, v1/usage, v1/volume, v1/trash, v1/explain, \
+     v1/unknown-replicas, v1/events, v1/space, v1/member and v1/member/events";
 
 pub(crate) fn state_name(state: ReplicaState) -> &'static str {
     match state {
@@ -62,9 +67,8 @@ struct HistoryQuery {
 
 #[derive(Deserialize, Default)]
 #[serde(default, deny_unknown_fields)]
-struct AuditQuery {
-    #[serde(deserialize_with = "query::number")]
-    limit: Option<u64>,
+struct SpaceQuery {
+    pool: Option<String>,
 }
 
 #[derive(Deserialize, Default)]
@@ -73,12 +77,32 @@ struct UsageQuery {
     by: Option<String>,
 }
 
-pub(crate) async fn get_view(cx: &Context, request: pb::GetViewRequest) -> Result<pb::View, Fault> {
+/// Serves a view from this member's own knowledge, or from the leader.
+pub(crate) async fn serve(
+    cx: &Context,
+    request: Request<pb::GetViewRequest>,
+) -> Result<pb::View, Status> {
+    let pb::GetViewRequest { path, query } = request.get_ref();
+    let json = match path.as_str() {
+        "v1/member" => query::parse::<NoQuery>(query).and_then(|_| json(&member::report(cx)))?,
+        "v1/member/events" => json(&events::list(cx, query)?)?,
+        _ => {
+            cx.consensus.check_recovered("get_view")?;
+            return route(cx, ATTEMPT_TIMEOUT, request, |cx, r| {
+                Box::pin(get_view(cx, r))
+            })
+            .await;
+        }
+    };
+    Ok(pb::View { json })
+}
+
+async fn get_view(cx: &Context, request: pb::GetViewRequest) -> Result<pb::View, Fault> {
     if !cx.consensus.is_leader() {
         return Err(Fault::NotLeader);
     }
-    // Probes poll the health, which must not make clients report more often.
-    if request.path != "v1/health" {
+    // These are polled, and must not make clients report more often.
+    if !["v1/health", "v1/events"].contains(&request.path.as_str()) {
         cx.leader.io_stats.lock().note_viewer(Instant::now());
     }
     let no_query = || query::parse::<NoQuery>(&request.query);
@@ -119,11 +143,16 @@ pub(crate) async fn get_view(cx: &Context, request: pb::GetViewRequest) -> Resul
             }
             json(&with_scene(cx, |s| volumes::page(s, &wanted)))?
         }
-        "v1/audit" => {
-            let AuditQuery { limit } = query::parse(&request.query)?;
-            let limit = usize::try_from(limit.unwrap_or(200)).unwrap_or(usize::MAX);
-            let entries = cx.recent_audit.newest(limit);
-            json(&view::Audit { entries })?
+        "v1/audit" => json(&events::audit(cx, &request.query)?)?,
+        "v1/events" => {
+            // A new leader may not have applied all events yet.
+            cx.consensus.linearize().await?;
+            json(&events::list(cx, &request.query)?)?
+        }
+        "v1/space" | "v1/usage" if awaits_reports(cx) => return Err(too_early().into()),
+        "v1/space" => {
+            let SpaceQuery { pool } = query::parse(&request.query)?;
+            json(&cx.with_view(|_, view| usage::space(view, pool.as_deref()))?)?
         }
         "v1/usage" => {
             let UsageQuery { by } = query::parse(&request.query)?;

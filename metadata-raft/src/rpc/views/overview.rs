@@ -23,7 +23,7 @@ fn zeroes(names: [&str; 3]) -> Counts {
     names.map(|n| (n.to_owned(), 0)).into()
 }
 
-pub(super) fn overview(cx: &Context) -> view::Overview {
+pub(crate) fn overview(cx: &Context) -> view::Overview {
     let cluster = cx.consensus.cluster();
     let silence = cx.consensus.member_silence();
     let members = cluster.members.iter().map(|m| view::Member {

@@ -43,6 +43,12 @@ pub(crate) async fn report_activity(
         liveness
             .client_levels
             .hear(now, client, request.speaks_level);
+        let volumes = had.iter().filter_map(|(id, _)| state.volume(*id));
+        let attachment = volumes
+            .flat_map(|v| state.users(v))
+            .find(|a| a.client == client);
+        let certificates = &mut liveness.client_certificates;
+        certificates.hear(now, client, attachment, request.certificate);
         if !had.is_empty() {
             liveness.hear_client(now, client);
         }

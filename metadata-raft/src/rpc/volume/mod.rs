@@ -37,6 +37,7 @@ pub(crate) fn volume_message(cx: &Context, volume: &Volume) -> pb::Volume {
 pub(crate) fn judged_message(view: &View<'_>, volume: &Volume) -> pb::Volume {
     pb::Volume {
         health: Some(health_message(view, volume)),
+        used_bytes: Some(view.volume_bytes(volume)),
         ..view::volume(view.state, volume)
     }
 }

@@ -161,6 +161,7 @@ async fn send_heartbeat(
         io_backend: backend::selected().backend().name().to_owned(),
         io_backend_reason: backend::selected().reason().to_owned(),
         disk_files: daemon.disk_files().await,
+        certificate: ashlar_platform::identity::validity_report(),
         answer: Some(last.number),
         speaks_level: level::spoken(),
         release: level::RELEASE.to_owned(),

@@ -1,5 +1,6 @@
 //! Nodes, disks, tickets and monitoring.
 
+mod events;
 mod failed_disks;
 pub(super) mod metrics;
 pub(super) mod nodes;

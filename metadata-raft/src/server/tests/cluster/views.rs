@@ -5,7 +5,10 @@ use serde::de::DeserializeOwned;
 use super::*;
 use crate::dashboard::view::{Health, History, Nodes, Overview, Rebuilds, Usage, Volumes};
 
-async fn view<T: DeserializeOwned>(client: &mut MetadataClient<Channel>, path: &str) -> T {
+pub(super) async fn view<T: DeserializeOwned>(
+    client: &mut MetadataClient<Channel>,
+    path: &str,
+) -> T {
     let (path, query) = path.split_once('?').unwrap_or((path, ""));
     let request = pb::GetViewRequest {
         path: format!("v1/{path}"),
@@ -27,6 +30,7 @@ fn report(client: u8, volume: &pb::Volume) -> pb::ReportActivityRequest {
             ..Default::default()
         }],
         speaks_level: 2,
+        certificate: None,
     }
 }
 

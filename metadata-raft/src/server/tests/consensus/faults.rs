@@ -168,3 +168,16 @@ async fn a_leader_that_keeps_one_follower_does_not_block_the_majority() {
     };
     cluster.commit_through(leader, "v").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_whose_port_drops_large_packets_is_named_and_replaced() {
+    let cluster = Cluster::start(3).await;
+    let former = cluster.leader().await;
+    for other in (1..=3).filter(|i| *i != former) {
+        cluster.inject(former, |faults| faults.lossy.push(other));
+        cluster.inject(other, |faults| faults.lossy.push(former));
+    }
+    let leader = cluster.successor_of(former).await;
+    let subject = cluster.reported(leader, &members::PARTITION, former).await;
+    assert!(subject.contains("MTU"), "{subject}");
+}

@@ -1,0 +1,310 @@
+//! The event log (docs/internals/events.md): requests, faults, and the cluster's own actions.
+//!
+//! Invariants:
+//! - It holds at most [`KEPT`] events of each kind, so that no kind evicts another (E2).
+//! - Every change gives its event the next revision, which readers use as their cursor.
+//! - Events are stored as JSON, and grow like `VolumeRecord` (docs/internals/metadata.md,
+//!   "Extensions").
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use ashlar_proto::ids::{DiskId, NodeId, VolumeId};
+use serde::{Deserialize, Serialize};
+
+use super::State;
+
+/// Events that are kept of each kind.
+pub(crate) const KEPT: usize = 2000;
+
+/// A repetition within this time is counted in the earlier event (E3).
+const FOLD_MS: u64 = 15 * 60 * 1000;
+
+/// The source of an event.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Kind {
+    /// A request to change the cluster.
+    Request,
+    /// A routine request of a daemon or a volume client.
+    Client,
+    /// A health condition of one object.
+    Fault,
+    /// A step that the cluster took.
+    Action,
+}
+
+impl Kind {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Request => "request",
+            Self::Client => "client",
+            Self::Fault => "fault",
+            Self::Action => "action",
+        }
+    }
+}
+
+/// What happened. Observations with equal topics are repetitions of one event.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Topic {
+    pub kind: Kind,
+    /// The RPC, condition or action.
+    pub name: String,
+    pub object: String,
+    /// The role and name in the certificate of a request's caller.
+    pub caller: Option<(String, String)>,
+    /// The status code of a request.
+    pub outcome: String,
+    pub about: About,
+}
+
+/// The volumes and nodes by which an event is found. Names are copied, because they outlive both.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct About {
+    pub volumes: Vec<(VolumeId, String)>,
+    pub nodes: Vec<String>,
+}
+
+/// One occurrence of a topic, or the end of a fault.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Observation {
+    pub topic: Topic,
+    pub unix_ms: u64,
+    pub detail: String,
+    /// The network address of a request's caller.
+    pub address: String,
+    pub ends: bool,
+}
+
+/// An entry of the log.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Event {
+    /// The revision that created it.
+    pub id: u64,
+    pub revision: u64,
+    pub first_unix_ms: u64,
+    pub count: u64,
+    /// The last occurrence.
+    pub last: Observation,
+    /// When a fault last ended; `None` while it lasts.
+    pub ended_unix_ms: Option<u64>,
+}
+
+impl Event {
+    pub fn is_ongoing(&self) -> bool {
+        self.last.topic.kind == Kind::Fault && self.ended_unix_ms.is_none()
+    }
+
+    pub fn changed_unix_ms(&self) -> u64 {
+        self.ended_unix_ms.unwrap_or(self.last.unix_ms)
+    }
+}
+
+/// See the module.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct EventLog {
+    by_revision: BTreeMap<u64, Arc<Event>>,
+    /// Derived: the revision of each topic's newest event.
+    newest: BTreeMap<Arc<Topic>, u64>,
+    /// Derived: by kind, the order of eviction. An ongoing fault goes last.
+    order: BTreeMap<Kind, BTreeSet<(bool, u64)>>,
+}
+
+impl EventLog {
+    /// The revision of the last change.
+    pub fn revision(&self) -> u64 {
+        self.by_revision.keys().next_back().copied().unwrap_or(0)
+    }
+
+    /// The events in the order of their last changes.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Event> {
+        self.by_revision.values().map(|event| &**event)
+    }
+
+    pub fn record(&mut self, seen: &Observation) {
+        let revision = self.revision() + 1;
+        let known = self.newest.get(&seen.topic);
+        let known = known.and_then(|revision| self.by_revision.get(revision).cloned());
+        let is_ongoing = known.as_ref().is_some_and(|event| event.is_ongoing());
+        let is_recent =
+            |event: &Event| seen.unix_ms.saturating_sub(event.changed_unix_ms()) <= FOLD_MS;
+        let event = match known {
+            _ if seen.ends != is_ongoing => return,
+            Some(known) if seen.ends => {
+                self.remove(known.revision);
+                Event {
+                    revision,
+                    ended_unix_ms: Some(seen.unix_ms),
+                    ..Arc::unwrap_or_clone(known)
+                }
+            }
+            Some(known) if is_recent(&known) => {
+                self.remove(known.revision);
+                Event {
+                    revision,
+                    count: known.count + 1,
+                    last: seen.clone(),
+                    ended_unix_ms: None,
+                    ..Arc::unwrap_or_clone(known)
+                }
+            }
+            _ => Event {
+                id: revision,
+                revision,
+                first_unix_ms: seen.unix_ms,
+                count: 1,
+                last: seen.clone(),
+                ended_unix_ms: None,
+            },
+        };
+        self.insert(event);
+    }
+
+    /// Adds an event whose revision is the highest.
+    pub(super) fn insert(&mut self, event: Event) {
+        let topic = &event.last.topic;
+        let order = self.order.entry(topic.kind).or_default();
+        if let Some((_, oldest)) = order.first().copied().filter(|_| order.len() >= KEPT) {
+            self.remove(oldest);
+        }
+        let order = self.order.entry(topic.kind).or_default();
+        order.insert((event.is_ongoing(), event.revision));
+        self.newest.insert(Arc::new(topic.clone()), event.revision);
+        self.by_revision.insert(event.revision, Arc::new(event));
+    }
+
+    fn remove(&mut self, revision: u64) {
+        let Some(event) = self.by_revision.remove(&revision) else {
+            return;
+        };
+        let topic = &event.last.topic;
+        let order = self.order.entry(topic.kind).or_default();
+        order.remove(&(event.is_ongoing(), revision));
+        if self.newest.get(topic) == Some(&revision) {
+            self.newest.remove(topic);
+        }
+    }
+}
+
+impl State {
+    pub(crate) fn events(&self) -> &EventLog {
+        &self.events
+    }
+}
+
+impl About {
+    /// Adds a volume, if it exists.
+    pub fn volume(mut self, state: &State, id: VolumeId) -> Self {
+        let volume = state.volume(id).map(|volume| (id, volume.name.clone()));
+        self.volumes.extend(volume);
+        self
+    }
+
+    /// Adds a node, if it exists.
+    pub fn node(mut self, state: &State, id: NodeId) -> Self {
+        self.nodes.extend(state.node(id).map(|n| n.name.clone()));
+        self
+    }
+
+    /// Adds the node of a disk, if that exists.
+    pub fn disk(self, state: &State, id: DiskId) -> Self {
+        match state.disk(id) {
+            Some(disk) => self.node(state, disk.node),
+            None => self,
+        }
+    }
+}
+
+impl Observation {
+    /// An occurrence that has no caller.
+    pub fn new(kind: Kind, name: &str, object: String, about: About, unix_ms: u64) -> Self {
+        Self {
+            topic: Topic {
+                kind,
+                name: name.to_owned(),
+                object,
+                caller: None,
+                outcome: String::new(),
+                about,
+            },
+            unix_ms,
+            detail: String::new(),
+            address: String::new(),
+            ends: false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{Action, Command, RequestKey, apply};
+
+    fn seen(kind: Kind, object: impl ToString, unix_ms: u64, ends: bool) -> Observation {
+        let seen = Observation::new(kind, "Name", object.to_string(), About::default(), unix_ms);
+        Observation { ends, ..seen }
+    }
+
+    #[test]
+    fn a_flapping_fault_is_one_event_until_it_has_rested() {
+        let mut log = EventLog::default();
+        for flap in 0..100 {
+            // A new leader may repeat either observation.
+            for ends in [false, false, true, true] {
+                log.record(&seen(Kind::Fault, "a", flap * FOLD_MS, ends));
+            }
+        }
+        log.record(&seen(Kind::Fault, "a", 100 * FOLD_MS + 1, false));
+        let found = log.iter().map(|e| (e.id, e.count, e.ended_unix_ms));
+        let expected = [(1, 100, Some(99 * FOLD_MS)), (201, 1, None)];
+        assert_eq!(found.collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn a_flood_evicts_neither_another_kind_nor_an_ongoing_fault() {
+        let mut log = EventLog::default();
+        log.record(&seen(Kind::Request, "kept", 0, false));
+        log.record(&seen(Kind::Fault, "ongoing", 0, false));
+        for n in 0..2 * KEPT {
+            log.record(&seen(Kind::Client, n, 1, false));
+            log.record(&seen(Kind::Fault, n, 1, false));
+            log.record(&seen(Kind::Fault, n, 2, true));
+        }
+        let oldest = log.iter().take(2).map(|e| e.last.topic.object.as_str());
+        assert_eq!(oldest.collect::<Vec<_>>(), ["kept", "ongoing"]);
+        let sizes = [log.iter().count(), log.newest.len()];
+        assert_eq!(sizes, [2 * KEPT + 1; 2]);
+    }
+
+    #[test]
+    fn a_member_that_starts_from_an_image_continues_alike() {
+        let record = |state: &mut State, all: &[Observation]| {
+            let operation = Action::RecordEvents(all.to_vec()).operation();
+            let request = RequestKey::generate();
+            apply(state, &Command { request, operation }).unwrap();
+        };
+        let some = [0, 2 * FOLD_MS].map(|at| seen(Kind::Request, "a", at, false));
+        let mut state = State::new();
+        record(&mut state, &some);
+        let mut image = Vec::new();
+        state.for_image().write_image(&mut image).unwrap();
+        let mut copy = State::read_image(&mut image.as_slice()).unwrap();
+        record(&mut state, &some[1..]);
+        record(&mut copy, &some[1..]);
+        assert!(copy.events.iter().eq(state.events.iter()));
+        assert!(copy.events.iter().map(|e| e.count).eq([1, 2]));
+    }
+
+    #[test]
+    fn the_json_of_an_event_stays_the_same() {
+        for line in include_str!("../../testdata/pinned/events.jsonl").lines() {
+            let event: Event = serde_json::from_str(line).unwrap();
+            assert_eq!(serde_json::to_string(&event).unwrap(), line);
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! The leader's loop that turns health conditions into events, and commits the outbox
+//! (docs/internals/events.md).
+//!
+//! Invariant: a round proposes nothing unless something has happened (E4).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::clock::unix_ms;
+use crate::consensus::Consensus;
+use crate::consensus::fault::Fault;
+use crate::context::Context;
+use crate::health::{awaits_reports, faults};
+use crate::model::events::{About, Kind, Observation, Topic};
+use crate::model::{Action, Command, Feature};
+use crate::reconcilers::pacing::Reconciler;
+
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// The shortest pause between two evaluations. A large cluster pauses for [`PAUSE_FACTOR`] times as
+/// long as the last one took.
+const EVALUATION_PERIOD: Duration = Duration::from_secs(2);
+const PAUSE_FACTOR: u32 = 100;
+
+/// A new leader needs this long to find every fault that its predecessor knew (E5).
+const INHERITED_FOR: Duration = Duration::from_secs(30);
+
+/// Batches per round.
+const BATCHES_MAX: usize = 4;
+
+/// The faults that the log has as ongoing, or will have once the outbox is committed.
+struct Term {
+    number: u64,
+    ongoing: BTreeSet<Topic>,
+    /// Those that this leader has not seen itself.
+    inherited: BTreeSet<Topic>,
+    evaluate_at: Instant,
+}
+
+/// Runs for the life of the member.
+pub async fn run(cx: Arc<Context>) {
+    let mut reconciler = Reconciler::periodic(&cx.consensus);
+    let mut term: Option<Term> = None;
+    while reconciler.next_round().await {
+        let number = cx.consensus.role().leading_term;
+        term.take_if(|term| Some(term.number) != number);
+        if let (None, Some(number)) = (&term, number) {
+            term = Term::begin(&cx.consensus, number).await;
+        }
+        if let Some(term) = &mut term {
+            term.evaluate(&cx);
+            commit(&cx.consensus).await;
+        }
+        reconciler.pause(PERIOD, None).await;
+    }
+}
+
+/// Commits the outbox, as far as the cluster accepts it now.
+pub(crate) async fn commit(consensus: &Consensus) {
+    if !consensus.is_leader() || !consensus.state().supports(Feature::Events) {
+        return;
+    }
+    for _ in 0..BATCHES_MAX {
+        let Some((request, batch)) = consensus.outbox().batch() else {
+            return;
+        };
+        let operation = Action::RecordEvents(batch).operation();
+        match consensus.propose(Command { request, operation }).await {
+            Ok(_) => {}
+            Err(Fault::Status(status)) if status.code() == tonic::Code::InvalidArgument => {
+                tracing::warn!(%status, "dropped events that the log does not accept");
+            }
+            Err(_) => return,
+        }
+        consensus.outbox().on_committed(request);
+    }
+}
+
+impl Term {
+    /// `None` until the state has all events of the earlier leaders.
+    async fn begin(consensus: &Consensus, number: u64) -> Option<Self> {
+        consensus.linearize().await.ok()?;
+        let state = consensus.state();
+        let ongoing = state.events().iter().filter(|event| event.is_ongoing());
+        let ongoing: BTreeSet<_> = ongoing.map(|event| event.last.topic.clone()).collect();
+        let (object, about) = (format!("member {}", consensus.id()), About::default());
+        let mut outbox = consensus.outbox();
+        outbox.forget_faults();
+        outbox.add(Observation {
+            detail: format!("term {number}"),
+            ..Observation::new(Kind::Action, "LeaderElected", object, about, unix_ms())
+        });
+        Some(Self {
+            number,
+            inherited: ongoing.clone(),
+            ongoing,
+            evaluate_at: Instant::now(),
+        })
+    }
+
+    fn evaluate(&mut self, cx: &Context) {
+        let began = Instant::now();
+        if began < self.evaluate_at || awaits_reports(cx) {
+            return;
+        }
+        let found = faults(cx);
+        self.evaluate_at = began + EVALUATION_PERIOD.max(began.elapsed() * PAUSE_FACTOR);
+        let mut ongoing: BTreeSet<_> = found.iter().map(|seen| seen.topic.clone()).collect();
+        let is_new = cx.leader.liveness().led_for(began) < INHERITED_FOR;
+        self.inherited
+            .retain(|topic| is_new && !ongoing.contains(topic));
+        ongoing.extend(self.inherited.iter().cloned());
+        let mut outbox = cx.consensus.outbox();
+        for topic in self.ongoing.difference(&ongoing) {
+            outbox.add(Observation {
+                topic: topic.clone(),
+                unix_ms: unix_ms(),
+                detail: String::new(),
+                address: String::new(),
+                ends: true,
+            });
+        }
+        for seen in found {
+            if !self.ongoing.contains(&seen.topic) {
+                outbox.add(seen);
+            }
+        }
+        self.ongoing = ongoing;
+    }
+}

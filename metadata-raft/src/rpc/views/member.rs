@@ -1,0 +1,33 @@
+//! `v1/member`: the addressed member's own knowledge, which needs no leader.
+
+use crate::clock::unix_ms;
+use crate::context::Context;
+use crate::reports::{LastKnown, Member, Peer};
+
+pub(super) fn report(cx: &Context) -> Member {
+    let (consensus, vitals) = (&cx.consensus, cx.consensus.vitals());
+    let (cluster, reached) = (consensus.cluster(), vitals.report().reached);
+    let members = cluster.members.into_iter().map(|member| Peer {
+        reached: member.id == consensus.id() || reached.contains(&member.id),
+        id: member.id,
+        address: member.address,
+        voter: member.voter,
+    });
+    let last_known = vitals.overview().and_then(|known| {
+        Some(LastKnown {
+            age_seconds: unix_ms().saturating_sub(known.unix_ms) / 1000,
+            overview: serde_json::from_slice(&known.json).ok()?,
+        })
+    });
+    let cluster_id = consensus.state().cluster().to_string();
+    Member {
+        id: consensus.id(),
+        cluster_id,
+        release: cluster.release,
+        term: cluster.term,
+        last_applied: cluster.last_applied,
+        problem: consensus.readiness().err(),
+        members: members.collect(),
+        last_known,
+    }
+}

@@ -1,0 +1,29 @@
+//! The leader's periodic overview of the cluster, which every member keeps for a time without a
+//! leader (docs/internals/health.md, H10).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use ashlar_proto::rpc::raft as pb;
+
+use crate::context::Context;
+use crate::health::awaits_reports;
+use crate::reconcilers::pacing::Reconciler;
+use crate::rpc::views::overview::overview;
+
+const PERIOD: Duration = Duration::from_secs(10);
+
+/// Runs for the life of the member.
+pub(super) async fn run(cx: Arc<Context>) {
+    let mut reconciler = Reconciler::periodic(&cx.consensus);
+    while reconciler.next_round().await {
+        if cx.consensus.role().in_touch && !awaits_reports(&cx) {
+            let overview = overview(&cx);
+            cx.consensus.vitals().hear_overview(pb::Overview {
+                unix_ms: overview.unix_ms,
+                json: serde_json::to_vec(&overview).unwrap_or_default(),
+            });
+        }
+        reconciler.pause(PERIOD, None).await;
+    }
+}
