@@ -52,6 +52,8 @@ pub enum Command {
     Dev(commands::dev::DevCommand),
     /// Show the cluster's health, like `cluster status`
     Status,
+    /// List who did what, and what the cluster saw and did
+    Events(commands::events::EventsArgs),
     /// Inspect cluster health and manage cluster-wide settings
     #[command(subcommand)]
     Cluster(ClusterCommand),

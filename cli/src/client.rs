@@ -15,11 +15,13 @@ use ashlar_proto::access::Role;
 use ashlar_proto::rpc::daemon::storage_daemon_client::StorageDaemonClient;
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::rpc::metadata::metadata_client::MetadataClient;
+use futures::future::LocalBoxFuture;
 use serde::de::DeserializeOwned;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
 
 use crate::error::{CliError, Context as _, Result};
+use crate::quorum;
 
 /// Longest time for a TCP connection to one endpoint.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -33,6 +35,9 @@ const ROUND_PAUSE: Duration = Duration::from_millis(150);
 const PAGE_SIZE: u32 = 500;
 /// Largest answer that is read.
 const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// The part of an error that says that no member served the request.
+pub const UNAVAILABLE: &str = " is unavailable: ";
 
 /// A [`FailoverClient`] with the CLI's retry policy and error type.
 #[derive(Debug)]
@@ -137,7 +142,10 @@ impl Metadata {
         F: AsyncFn(MetadataClient<Channel>, Q) -> std::result::Result<Response<A>, Status>,
     {
         let call = self.client.unary(&self.policy, operation, request, send);
-        call.await.map_err(|error| self.error(operation, error))
+        match call.await {
+            Ok(response) => Ok(response),
+            Err(error) => Err(self.error(operation, error).await),
+        }
     }
 
     /// Makes the next call start at the next member.
@@ -145,17 +153,27 @@ impl Metadata {
         self.client.fail_over(self.client.preferred_index());
     }
 
-    fn error(&self, operation: &str, error: CallError) -> CliError {
-        let cause = match error {
-            CallError::Rejected(status) => return CliError::from_status(operation, &status),
+    /// Boxed, so that the diagnosis is not part of every call's future.
+    fn error<'a>(&'a self, operation: &'a str, error: CallError) -> LocalBoxFuture<'a, CliError> {
+        Box::pin(async move {
+            let (member, last) = match error {
+                CallError::Rejected(status) => return CliError::from_status(operation, &status),
+                CallError::Exhausted { member, last } => (member, last),
+            };
+            // A member without a leader holds a request for longer than an attempt lasts.
+            let reports = quorum::members(&self.addresses(), self.tls()).await;
             // Only transport errors have a source.
-            CallError::Exhausted { member, last } => match last.source() {
+            let cause = quorum::cause(&reports).unwrap_or_else(|| match last.source() {
                 Some(source) => format!("{member}: {}", grpc::failure_text(source)),
                 None => last.message().to_owned(),
-            },
-        };
+            });
+            self.unavailable(operation, &cause)
+        })
+    }
+
+    fn unavailable(&self, operation: &str, cause: &str) -> CliError {
         CliError::unavailable(format!(
-            "cannot {operation}: the metadata cluster ({}) is unavailable: {cause}",
+            "cannot {operation}: the metadata cluster ({}){UNAVAILABLE}{cause}",
             self.client.addresses().join(",")
         ))
         .hint(
@@ -355,12 +373,7 @@ impl Metadata {
         name: &str,
         query: &[(&str, &str)],
     ) -> Result<T> {
-        let mut text = url::form_urlencoded::Serializer::new(String::new());
-        text.extend_pairs(query);
-        let request = pb::GetViewRequest {
-            path: format!("v1/{name}"),
-            query: text.finish(),
-        };
+        let request = view_request(name, query);
         let answer = self
             .call("query the cluster", request, async |mut c, q| {
                 c.get_view(q).await
@@ -378,6 +391,16 @@ impl Metadata {
             async |mut c, q| c.get_cluster(q).await,
         )
         .await
+    }
+}
+
+/// The request for a view of version 1.
+pub fn view_request(name: &str, query: &[(&str, &str)]) -> pb::GetViewRequest {
+    let mut text = url::form_urlencoded::Serializer::new(String::new());
+    text.extend_pairs(query);
+    pb::GetViewRequest {
+        path: format!("v1/{name}"),
+        query: text.finish(),
     }
 }
 

@@ -7,8 +7,9 @@ use ashlar_platform::identity::Tls;
 use crate::args::{self, Cli, ClusterCommand, Command};
 use crate::client::{self, Metadata};
 use crate::commands::{
-    Context, Running, backup, certs, cluster, dashboard, dev, disk, doctor, metadata, mirror, node,
-    pool, replica, schedule, scrub, snapshot, support_bundle, top, trash, version, volume,
+    Context, Running, backup, certs, cluster, dashboard, dev, disk, doctor, events, metadata,
+    mirror, node, pool, replica, schedule, scrub, snapshot, support_bundle, top, trash, version,
+    volume,
 };
 use crate::error::{CliError, Result};
 use crate::output::{self, Output};
@@ -40,6 +41,7 @@ pub async fn run(cli: Cli) -> Result<()> {
             ))
             .await
         }
+        Command::Events(args) => boxed(events::run(args, &mut context(&cli)?)).await,
         Command::Certs(command) => certs::run(command, output),
         Command::ExecDetached { command } => Err(crate::dev::process::exec_detached(command)),
         Command::Cluster(ClusterCommand::Preflight(command)) => {

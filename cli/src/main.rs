@@ -18,6 +18,7 @@ mod error;
 mod kubectl;
 mod output;
 mod progress;
+mod quorum;
 mod volume_state;
 
 use std::io::IsTerminal as _;

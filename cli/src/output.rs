@@ -112,6 +112,23 @@ impl Output {
         Ok(rows)
     }
 
+    /// One item of an endless stream: a line of text or JSON, or a YAML document. Returns false once
+    /// the reader has exited.
+    pub fn line<T: Serialize>(self, item: &T, text: &str) -> Result<bool> {
+        let json = serde_json::to_value(item).context(|| "write JSON".to_owned())?;
+        let text = match self.format {
+            Format::Table => format!("{}\n", escape(text)),
+            Format::Json => format!("{json}\n"),
+            Format::Yaml => format!("---\n{}", yaml(&json)?),
+        };
+        match std::io::stdout().lock().write_all(text.as_bytes()) {
+            Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(false),
+            written => written
+                .map(|()| true)
+                .context(|| "write to standard output".to_owned()),
+        }
+    }
+
     fn structured<T: Serialize>(self, value: &T) -> Result<()> {
         let doing = || "write JSON".to_owned();
         match self.format {

@@ -10,6 +10,7 @@ pub mod dashboard;
 pub mod dev;
 pub mod disk;
 pub mod doctor;
+pub mod events;
 mod maintenance;
 pub mod metadata;
 pub mod mirror;

@@ -1,7 +1,9 @@
-//! `ashlar cluster`: health, rebuilds, tickets and metadata membership.
+//! `ashlar cluster`: health, space, rebuilds, tickets and metadata membership.
 
+mod leaderless;
 pub mod preflight;
 mod repairs;
+mod space;
 mod status;
 mod tickets;
 
@@ -21,6 +23,12 @@ pub enum ClusterCommand {
     Status,
     /// Show the progress and remaining time of replica rebuilds and moves
     Repairs,
+    /// Show what uses the disks' space, and what would free most
+    Space {
+        /// Count only the disks of this pool
+        #[arg(long)]
+        pool: Option<String>,
+    },
     /// Show the policy and signing keys for tickets, which authorize data connections
     Tickets,
     /// Set the ticket policy. On a running cluster, change from off to issue, then to require
@@ -45,6 +53,7 @@ pub async fn run(command: &ClusterCommand, context: &mut Context) -> Result<()> 
     match command {
         ClusterCommand::Status => status::show(context).await,
         ClusterCommand::Repairs => repairs::show(context).await,
+        ClusterCommand::Space { pool } => space::show(pool.as_deref(), context).await,
         ClusterCommand::Tickets => tickets::show(context).await,
         ClusterCommand::SetTickets { policy } => tickets::set(*policy, context).await,
         ClusterCommand::RotateTicketKey => tickets::rotate(context).await,

@@ -18,12 +18,16 @@ use crate::volume_state::{Redundancy, primary, redundancy, replicas_offline, sta
 /// Timeout for querying one member's release.
 const MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
 
+const MEMBER_DOWN: &str = "AshlarMetadataMemberDown";
+
 #[derive(Serialize)]
 struct MemberView {
     id: u64,
     address: String,
     voter: bool,
     leader: bool,
+    /// It does not respond to the leader.
+    down: bool,
     /// Empty if the member is unreachable.
     release: String,
     speaks_level: u32,
@@ -70,6 +74,14 @@ struct StatusView {
 
 /// Runs `cluster status`.
 pub async fn show(context: &mut Context) -> Result<()> {
+    let shown = show_from_leader(context).await;
+    if shown.as_ref().is_err_and(|e| e.kind == Kind::Unavailable) {
+        super::leaderless::show(context).await?;
+    }
+    shown
+}
+
+async fn show_from_leader(context: &mut Context) -> Result<()> {
     let cluster = context.metadata.cluster().await?;
     let nodes = context.metadata.nodes().await?;
     let disks = context.metadata.disks().await?;
@@ -85,7 +97,10 @@ pub async fn show(context: &mut Context) -> Result<()> {
         // The leader runs an older release, or the caller is not an administrator.
         Err(error) => tracing::debug!(%error, "the leader does not report health"),
     }
+    let down = view.conditions.iter().find(|c| c.name == MEMBER_DOWN);
     for member in &mut view.members {
+        let subject = format!("member {} at {}", member.id, member.address);
+        member.down = down.is_some_and(|condition| condition.subjects.contains(&subject));
         let tls = context.metadata.tls().cloned();
         let mut alone = Metadata::new(vec![member.address.clone()], MEMBER_TIMEOUT, tls)?;
         if let Ok(answer) = alone.cluster().await {
@@ -157,6 +172,7 @@ pub async fn show(context: &mut Context) -> Result<()> {
         .iter()
         .map(|m| {
             let role = match (m.leader, m.voter) {
+                _ if m.down => "down",
                 (true, _) => "leader",
                 (false, true) => "follower",
                 (false, false) => "learner",
@@ -192,7 +208,7 @@ fn health_text(view: &StatusView) -> String {
 }
 
 /// What is wrong, with which objects, and the next step.
-fn condition_lines(condition: &Alert) -> Vec<String> {
+pub(super) fn condition_lines(condition: &Alert) -> Vec<String> {
     let level = match condition.impact {
         ClusterHealth::Ok => "advisory",
         impact => impact.name(),
@@ -271,6 +287,7 @@ fn build(
                 address: m.address,
                 voter: m.voter,
                 leader: m.leader,
+                down: false,
                 release: String::new(),
                 speaks_level: 0,
             })

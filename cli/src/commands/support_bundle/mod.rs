@@ -6,6 +6,7 @@
 //! Invariants:
 //! - All text passes through [`redact()`] before it is written.
 //! - A failed query is recorded in the bundle and does not abort the collection.
+//! - Without a leader, the queries that need one are skipped: each would only time out.
 
 mod archive;
 mod kubernetes;
@@ -24,6 +25,7 @@ use self::archive::Archive;
 use self::kubernetes::{Member, output};
 use self::redact::redact;
 use super::Context;
+use crate::client::UNAVAILABLE;
 use crate::dev::state::State;
 use crate::error::{Context as _, Result};
 use crate::output::Output;
@@ -32,9 +34,11 @@ use crate::output::Output;
 const LOG_BYTES_MAX: u64 = 4 << 20;
 /// Time for a process to tell its metrics.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(10);
+/// The systemd units of packaging/systemd, without their prefix.
+const UNITS: [&str; 5] = ["metadata", "storage", "nbd", "backup", "mirror"];
 /// Questions of this program whose answers are taken, in JSON.
 const COMMANDS: [&[&str]; 12] = [
-    &["cluster", "status"],
+    &["cluster", "space"],
     &["cluster", "repairs"],
     &["cluster", "tickets"],
     &["node", "list"],
@@ -131,6 +135,23 @@ pub fn run(args: &SupportArgs, source: Source<'_>, output: Output) -> Result<()>
         files: Vec::new(),
     };
     bundle.add("version.txt", &versions())?;
+    let status = ask(&["cluster", "status"]);
+    bundle.add("commands/cluster-status.json", &status)?;
+    let events = [
+        "events",
+        "--limit=10000",
+        "--kind=request,fault,action,client",
+    ];
+    bundle.add("commands/events.json", &ask(&events))?;
+    let is_unavailable = status
+        .lines()
+        .any(|l| l.starts_with("error:") && l.contains(UNAVAILABLE));
+    let ask = |words: &[&str]| match is_unavailable {
+        true => {
+            "skipped: the cluster is unavailable; see commands/cluster-status.json\n".to_owned()
+        }
+        false => ask(words),
+    };
     for words in COMMANDS {
         bundle.add(&format!("commands/{}.json", words.join("-")), &ask(words))?;
     }
@@ -142,8 +163,9 @@ pub fn run(args: &SupportArgs, source: Source<'_>, output: Output) -> Result<()>
     if let Ok(Some(state)) = State::load(source.dev_directory) {
         development_cluster(&mut bundle, source.dev_directory, &state)?;
     }
-    if let Some(namespace) = &args.kubernetes {
-        kubernetes::collect(namespace, |name, text| bundle.add(name, text))?;
+    match &args.kubernetes {
+        Some(namespace) => kubernetes::collect(namespace, |name, text| bundle.add(name, text))?,
+        None => journals(&mut bundle)?,
     }
     let Bundle { archive, files } = bundle;
     archive
@@ -175,6 +197,27 @@ fn ask_self(timeout: Duration, context: &Context, words: &[&str]) -> String {
         command.arg("--tls-dir").arg(tls.directory());
     }
     output(command.args(["--output", "json"]).args(words))
+}
+
+/// The logs of the systemd units that have run on this machine.
+fn journals(bundle: &mut Bundle) -> Result<()> {
+    for unit in UNITS {
+        let mut command = Command::new("journalctl");
+        command.args([
+            "--quiet",
+            "--no-pager",
+            "--lines=5000",
+            "--output=short-iso",
+        ]);
+        // A machine without systemd has no such program.
+        if let Ok(found) = command.arg(format!("--unit=ashlar-{unit}")).output()
+            && !found.stdout.is_empty()
+        {
+            let log = String::from_utf8_lossy(&found.stdout);
+            bundle.add(&format!("logs/ashlar-{unit}.service.log"), &log)?;
+        }
+    }
+    Ok(())
 }
 
 /// Its configuration, logs and metrics are on this machine.

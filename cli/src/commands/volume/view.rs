@@ -65,6 +65,8 @@ pub struct VolumeView {
     /// `NAMESPACE/NAME` of the claim that it was provisioned for.
     claim: Option<String>,
     size_bytes: u64,
+    /// Of all replicas, with their snapshots. `None` from an older leader.
+    used_bytes: Option<u64>,
     pool: String,
     /// The migration in progress, if any.
     migration: Option<MigrationView>,
@@ -122,6 +124,7 @@ impl VolumeView {
             id: output::id_text(&volume.volume_id),
             name: volume.name.clone(),
             size_bytes: volume.size_bytes,
+            used_bytes: volume.used_bytes,
             pool: volume.pool.clone(),
             migration: MigrationView::of(volume),
             health: match is_restoring(volume) {
@@ -241,6 +244,7 @@ pub async fn list(
         Column::Left("clone of"),
         Column::Left("id"),
         Column::Left("claim"),
+        Column::Right("used"),
     ];
     context.output.list(&views, &header, |v| {
         vec![
@@ -255,6 +259,7 @@ pub async fn list(
             cell(clone::text(v.parent.as_ref(), None)),
             cell(&v.id),
             cell(v.claim.as_deref().unwrap_or("-")),
+            cell(v.used_bytes.map_or("-".to_owned(), size::format)),
         ]
     })
 }

@@ -1,0 +1,146 @@
+//! The event log, the diagnosis without a quorum, and space accounting, with real processes.
+#![expect(clippy::unwrap_used, reason = "tests")]
+
+use std::fs::{self, File};
+use std::time::Duration;
+
+use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, Helper, NbdClient, binary, wait_until};
+use serde_json::Value;
+
+const PATIENCE: Duration = Duration::from_secs(90);
+
+fn cluster(members: u32) -> Cluster {
+    let cluster = Cluster::up(ClusterSpec {
+        members,
+        daemons: 1,
+        disk_size: "128MiB",
+        ..ClusterSpec::default()
+    });
+    cluster.wait_feature_level();
+    cluster
+}
+
+fn named(events: &Value, name: &str) -> Vec<Value> {
+    let all = events.as_array().unwrap().iter();
+    all.filter(|event| event["name"] == name).cloned().collect()
+}
+
+#[test]
+fn events_outlive_their_leader_and_a_member_without_quorum_says_what_it_knew() {
+    let cluster = cluster(3);
+    let stream = cluster.scratch("stream");
+    let mut follow = cluster.command(&binary("ashlar"));
+    follow.args(["--metadata", &cluster.metadata()]);
+    follow.args(["events", "--follow", "-o", "json"]);
+    let _follower = Helper(
+        follow
+            .stdout(File::create(&stream).unwrap())
+            .spawn()
+            .unwrap(),
+    );
+    let followed = |name: &str| {
+        let text = fs::read_to_string(&stream).unwrap();
+        let lines = text.lines().filter_map(|line| line.parse::<Value>().ok());
+        named(&lines.collect(), name)
+    };
+    cluster.volume("v", "8MiB", 1);
+
+    for count in 1..=2 {
+        let reaches = |outcome: &str| {
+            let last = followed("AshlarNodeSilent").pop();
+            last.filter(|event| event["outcome"] == outcome && event["count"] == count)
+        };
+        cluster.ok(&["dev", "kill", "daemon-1"]);
+        wait_until("the node's death", PATIENCE, || reaches("ongoing"));
+        cluster.start_daemon("daemon-1");
+        wait_until("its return", PATIENCE, || reaches("ended"));
+    }
+
+    let first = cluster.leader();
+    cluster.ok(&["dev", "kill", &format!("metadata-{first}")]);
+    let down = wait_until("the dead member's role", PATIENCE, || {
+        let status = cluster.ashlar(&["-o", "json", "status"]);
+        let status: Value = serde_json::from_slice(&status.stdout).ok()?;
+        let mut members = status["members"].as_array()?.iter();
+        members.find(|member| member["down"] == true).cloned()
+    });
+    assert_eq!(down["id"], first);
+    let of_node = cluster.json(&["events", "--node", "node-1"]);
+    let deaths = named(&of_node, "AshlarNodeSilent");
+    assert_eq!((deaths.len(), &deaths[0]["count"]), (1, &2.into()));
+    assert_eq!(named(&of_node, "CreateVolume").len(), 0);
+    let of_volume = cluster.json(&["events", "--volume", "v"]);
+    assert_eq!(named(&of_volume, "CreateVolume")[0]["outcome"], "OK");
+    assert_eq!(named(&of_volume, "AshlarVolumeUnavailable").len(), 1);
+    let earlier = cluster.json(&["events", "--until", "2020-01-01T00:00:00Z"]);
+    assert_eq!(earlier, Value::Array(Vec::new()));
+    let audit = cluster.ok(&["dashboard", "--print", "audit"]);
+    assert!(audit.contains("CreateVolume"), "{audit}");
+    wait_until("the follower's event", PATIENCE, || {
+        followed("AshlarMetadataMemberDown").pop()
+    });
+    assert_eq!(followed("CreateVolume").len(), 1);
+
+    let second = cluster.leader();
+    let survivor = 6 - first - second;
+    cluster.ok(&["dev", "kill", &format!("metadata-{second}")]);
+    let (status, error) = wait_until("the survivor's report", PATIENCE, || {
+        let output = cluster.ashlar(&["--timeout", "1", "-o", "json", "status"]);
+        let status: Value = serde_json::from_slice(&output.stdout).ok()?;
+        let peers = status["reports"][0]["members"].as_array()?;
+        let is_alone = peers.iter().filter(|p| p["reached"] == true).count() == 1;
+        assert_eq!(output.status.code(), Some(5));
+        is_alone.then(|| (status, String::from_utf8(output.stderr).unwrap()))
+    });
+    let blame = format!("member {survivor} is running, but cannot reach");
+    assert!(error.contains(&blame), "{error}");
+    let known = &status["reports"][0]["last_known"];
+    assert_eq!(known["overview"]["cluster_id"], status["cluster_id"]);
+    assert!(known["age_seconds"].is_u64(), "{known}");
+    let kept = cluster.json(&["--timeout", "1", "events"]);
+    assert_eq!(named(&kept, "CreateVolume").len(), 1);
+}
+
+#[test]
+fn space_adds_up_and_a_full_disk_names_its_largest_user() {
+    let cluster = cluster(1);
+    let block = vec![7; 1 << 20];
+    let fill = |name: &str, mebibytes: u64| {
+        cluster.volume(name, "256MiB", 1);
+        let export = Export::start(&cluster, name);
+        let mut client = NbdClient::connect_unix(export.socket(), name).unwrap();
+        let written = (0..mebibytes).try_for_each(|n| client.write(n << 20, &block));
+        (export, written.and_then(|()| client.flush()))
+    };
+    for (name, mebibytes) in [("kept", 8), ("trashed", 4)] {
+        let (export, written) = fill(name, mebibytes);
+        assert!(written.is_ok() && export.stop().success());
+    }
+    cluster.ok(&["snapshot", "create", "kept", "--name", "s"]);
+    cluster.ok(&["pool", "update", "default", "--trash-retention", "0"]);
+    cluster.ok(&["volume", "delete", "-y", "kept"]);
+    cluster.ok(&["pool", "update", "default", "--trash-retention", "1d"]);
+    cluster.ok(&["volume", "delete", "-y", "trashed"]);
+    let (_export, written) = fill("large", 256);
+    written.unwrap_err();
+
+    wait_until("views that agree", PATIENCE, || {
+        let space = cluster.json(&["cluster", "space"]);
+        let part = |name: &str| space[format!("{name}_bytes")].as_u64().unwrap();
+        let parts = ["volume", "deleted", "trash", "leftover", "overhead"].map(part);
+        assert_eq!(parts.iter().sum::<u64>(), part("used"), "{space}");
+        let usage = cluster.json(&["volume", "usage"])[0]["used_bytes"].clone();
+        let listed = cluster.json(&["volume", "list"])[0].clone();
+        let status = cluster.json(&["status"]);
+        let full = named(&status["conditions"], "AshlarPoolFull").pop()?;
+        let holds = [
+            parts[1..3] == [8 << 20, 4 << 20],
+            status["used_bytes"] == part("used"),
+            usage == parts[..3].iter().sum::<u64>(),
+            listed["used_bytes"] == parts[0],
+            listed["health"] == "degraded",
+            full["action"].as_str()?.contains("disks: large with"),
+        ];
+        (holds == [true; 6]).then_some(())
+    });
+}
