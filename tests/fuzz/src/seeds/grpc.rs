@@ -221,6 +221,7 @@ fn volumes() -> Vec<Vec<u8>> {
         ask(
             "ReportActivity",
             &pb::ReportActivityRequest {
+                certificate: None,
                 client_id: id(CLIENT),
                 period_ms: 1000,
                 volumes: vec![pb::VolumeActivity {
