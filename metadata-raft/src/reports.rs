@@ -1,10 +1,11 @@
-//! The JSON of the views `v1/events`, `v1/member` and `v1/space` (docs/operations/dashboard.md).
+//! The JSON of the views `v1/events`, `v1/member`, `v1/rebuilds` and `v1/space`
+//! (docs/operations/dashboard.md).
 //!
 //! Invariant: a field is never renamed and keeps its meaning. New ones may be added.
 
 use serde::{Deserialize, Serialize};
 
-use crate::dashboard::view::Overview;
+use crate::dashboard::view::{Overview, Rebuild};
 
 /// `v1/events`: a part of the event log.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
@@ -96,6 +97,35 @@ pub struct LastKnown {
     pub age_seconds: u64,
     /// As in `v1/overview`.
     pub overview: Overview,
+}
+
+/// `v1/rebuilds`: the replicas that are out of sync or offline. It extends `view::Rebuilds`.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Repairs {
+    /// Replicas that are queued to leave a lost or draining disk.
+    pub waiting: u32,
+    /// Replicas that must leave, and that no disk can take.
+    pub unplaced: u32,
+    /// The reason for one of those.
+    pub unplaced_reason: String,
+    /// The number of replicas, including those that are not listed.
+    pub total: u64,
+    /// The running rebuilds come first.
+    pub rebuilds: Vec<Repair>,
+}
+
+/// The replicas of one volume on one disk. Their state is `offline` if only the disk is at fault.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Repair {
+    /// The volume's id.
+    pub volume_id: String,
+    /// Whether the volume is in the trash, or kept only for snapshots or clones.
+    pub deleted: bool,
+    /// The volume's name, and the replicas.
+    #[serde(flatten)]
+    pub rebuild: Rebuild,
 }
 
 /// `v1/space`: the used space of disks, over all replicas. The five parts sum to `used_bytes`.

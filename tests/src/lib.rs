@@ -3,3 +3,4 @@
 pub mod chaos;
 pub mod e2e;
 pub mod sim;
+pub mod views;

@@ -43,7 +43,7 @@ struct Path {
 /// Runs for the life of the member.
 pub(super) async fn run(cx: Arc<Context>) {
     let mut paths = BTreeMap::<MemberId, Path>::new();
-    let vitals = cx.consensus.vitals();
+    let (vitals, began) = (cx.consensus.vitals(), Instant::now());
     loop {
         let (cluster, reached) = (cx.consensus.cluster(), vitals.report().reached);
         let members = cluster.members.iter().filter(|m| reached.contains(&m.id));
@@ -62,7 +62,9 @@ pub(super) async fn run(cx: Arc<Context>) {
             let lossy = lossy.map(|(id, _)| *id);
             report.lossy = lossy.filter(|id| report.reached.contains(id)).collect();
         });
-        let is_calm = paths.values().all(|path| path.losses == 0);
+        // Older leaders make no overview.
+        let awaits_overview = vitals.overview().is_none() && began.elapsed() < PERIOD;
+        let is_calm = !awaits_overview && paths.values().all(|path| path.losses == 0);
         tokio::time::sleep(if is_calm { PERIOD } else { RETRY_PERIOD }).await;
     }
 }

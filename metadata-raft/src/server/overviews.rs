@@ -12,18 +12,21 @@ use crate::reconcilers::pacing::Reconciler;
 use crate::rpc::views::overview::overview;
 
 const PERIOD: Duration = Duration::from_secs(10);
+const RETRY_PERIOD: Duration = Duration::from_secs(1);
 
 /// Runs for the life of the member.
 pub(super) async fn run(cx: Arc<Context>) {
     let mut reconciler = Reconciler::periodic(&cx.consensus);
     while reconciler.next_round().await {
-        if cx.consensus.role().in_touch && !awaits_reports(&cx) {
+        let is_informed = cx.consensus.role().in_touch && !awaits_reports(&cx);
+        if is_informed {
             let overview = overview(&cx);
             cx.consensus.vitals().hear_overview(pb::Overview {
                 unix_ms: overview.unix_ms,
                 json: serde_json::to_vec(&overview).unwrap_or_default(),
             });
         }
-        reconciler.pause(PERIOD, None).await;
+        let pause = if is_informed { PERIOD } else { RETRY_PERIOD };
+        reconciler.pause(pause, None).await;
     }
 }

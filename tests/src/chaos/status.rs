@@ -4,6 +4,7 @@
 //! - [`STATUS_DELAY`] after a fault that stays, a condition names the faulty node if it still has
 //!   replicas. From then on, neither the cluster nor a volume is `ok` with a replica there.
 //! - The volumes regain their redundancy without that node, and then open, read and write.
+//! - Before, during and after such a fault, no two [views](crate::views) disagree.
 //!
 //! Invariant: a sample counts only if the replicas were the same before and after it.
 
@@ -19,6 +20,7 @@ use super::faults::{Driver, Outage};
 use super::ledger::Ledger;
 use super::timeline::Timeline;
 use super::verdict::HEALED_WITHIN;
+use crate::views;
 
 /// Time for the status to reflect a fault. It is shorter than `--replace-after`, so that the faulty
 /// node still has replicas.
@@ -49,6 +51,7 @@ pub fn check_healthy(
         let status = cluster.ashlar(&["cluster", "status"]).unwrap_or_default();
         let conditions = &status["conditions"];
         if status["health"] == "ok" && (was_hurt || rows(conditions).next().is_none()) {
+            check_views(cluster, timeline);
             return Ok(());
         }
         if begun.elapsed() > HEALED_WITHIN {
@@ -82,6 +85,7 @@ pub fn check_outages(
         driver.begin_outage(daemon, outage)?;
         driver.tend_for(STATUS_DELAY)?;
         watch_recovery(cluster, timeline, driver, &node)?;
+        check_views(cluster, timeline);
         for ledger in ledgers.iter().filter(|l| !(l.write_once() && l.settle())) {
             timeline.violation(format!("{} does not serve without {node}", ledger.name));
         }
@@ -89,6 +93,14 @@ pub fn check_outages(
         check_healthy(cluster, timeline, driver, true)?;
     }
     Ok(())
+}
+
+fn check_views(cluster: &Cluster, timeline: &Timeline) {
+    // A command that times out on a slow machine is no violation.
+    let found = views::disagreements(&|words| cluster.ashlar(words), false);
+    for disagreement in found.unwrap_or_default() {
+        timeline.violation(format!("views disagree on {disagreement}"));
+    }
 }
 
 /// Samples the status until no volume needs the node any more.

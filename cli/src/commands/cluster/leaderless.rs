@@ -63,7 +63,7 @@ pub async fn show(context: &Context) -> Result<()> {
 
 fn last_known(known: Option<&LastKnown>) -> Vec<(&'static str, String)> {
     let Some(known) = known else {
-        let why = "nothing: the running members have had no leader since they started";
+        let why = "nothing: no running member has a report from a leader";
         return vec![("Last known", why.to_owned())];
     };
     let then = &known.overview;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::metadata as pb;
+use metadata_raft::reports::Repairs;
 use serde::Serialize;
 
 use crate::commands::Context;
@@ -40,7 +41,8 @@ struct RepairView {
     disk_id: String,
     node: String,
     path: String,
-    state: &'static str,
+    /// `stale`, `rebuilding`, or `offline` if only the disk is at fault.
+    state: String,
     /// Of the replica's share of the volume, compared so far; absent where nothing is under way.
     percent: Option<u64>,
     bytes_moved: Option<u64>,
@@ -58,6 +60,36 @@ fn text(ms: u64) -> String {
     indicatif::HumanDuration(Duration::from_millis(ms)).to_string()
 }
 
+/// No list has these volumes. The view needs an administrator's certificate and an upgraded leader.
+async fn of_deleted_volumes(context: &mut Context) -> Vec<RepairView> {
+    let all = context.metadata.view::<Repairs>("rebuilds", &[]).await;
+    let deleted = all
+        .into_iter()
+        .flat_map(|all| all.rebuilds)
+        .filter(|r| r.deleted);
+    let views = deleted.map(|repair| {
+        let (replica, ms) = (repair.rebuild.replica, |seconds: f64| {
+            (seconds * 1e3) as u64
+        });
+        RepairView {
+            volume: repair.rebuild.volume,
+            volume_id: repair.volume_id,
+            disk_id: replica.disk_id,
+            node: replica.node,
+            path: replica.path,
+            state: replica.state,
+            percent: replica.rebuild.map(|progress| progress.percent as u64),
+            bytes_moved: None,
+            running_ms: replica.rebuild.map(|progress| ms(progress.running_seconds)),
+            left_ms: replica
+                .rebuild
+                .and_then(|progress| progress.left_seconds)
+                .map(ms),
+        }
+    });
+    views.collect()
+}
+
 /// Shows them.
 pub async fn show(context: &mut Context) -> Result<()> {
     let now = repairs(&mut context.metadata).await?;
@@ -69,10 +101,12 @@ pub async fn show(context: &mut Context) -> Result<()> {
     for volume in &volumes {
         let share = share(volume);
         for replica in volume.groups.iter().flat_map(|g| &g.replicas) {
-            if replica.state() == pb::ReplicaState::InSync {
-                continue;
-            }
             let disk = disks.iter().find(|d| d.disk_id == replica.disk_id);
+            let state = match replica.state() {
+                pb::ReplicaState::InSync if disk.is_some_and(|disk| disk.alive) => continue,
+                pb::ReplicaState::InSync => "offline",
+                state => state_name(state),
+            };
             let info = infos.get(&(replica.disk_id.clone(), volume.volume_id.clone()));
             let runs = info.filter(|i| i.rebuild_groups > 0);
             let done = runs.and_then(|i| done(i, share));
@@ -82,7 +116,7 @@ pub async fn show(context: &mut Context) -> Result<()> {
                 disk_id: output::id_text(&replica.disk_id),
                 node: disk.map(|d| d.node_name.clone()).unwrap_or_default(),
                 path: disk.map(|d| d.path.clone()).unwrap_or_default(),
-                state: state_name(replica.state()),
+                state: state.to_owned(),
                 percent: done.map(|d| (d * 100.0) as u64),
                 bytes_moved: runs.map(|i| i.rebuild_blocks_moved * 4096),
                 running_ms: runs.map(|i| i.rebuild_ms),
@@ -90,6 +124,7 @@ pub async fn show(context: &mut Context) -> Result<()> {
             });
         }
     }
+    replicas.extend(of_deleted_volumes(context).await);
     let unplaced = now.unplaced.iter().map(|u| UnplacedView {
         volume: if u.volume_name.is_empty() {
             VolumeId::from_slice(&u.volume_id).map_or_else(String::new, |id| id.to_string())
@@ -126,7 +161,7 @@ pub async fn show(context: &mut Context) -> Result<()> {
     let rows = view.replicas.iter().map(|r| {
         vec![
             cell(&r.volume),
-            health(r.state, false),
+            health(&r.state, false),
             cell(&r.node),
             cell(&r.path),
             cell(r.percent.map_or_else(dash, |p| format!("{p} %"))),

@@ -73,6 +73,8 @@ struct ReplicaView {
     node: String,
     path: String,
     state: &'static str,
+    /// Without it, a replica in any state is unusable.
+    disk_alive: bool,
     /// An operator made it the truth without its being in sync then.
     #[serde(skip_serializing_if = "Option::is_none")]
     promoted_unix_ms: Option<u64>,
@@ -150,6 +152,7 @@ async fn list(
                 node: disk.map(|d| d.node_name.clone()).unwrap_or_default(),
                 path: disk.map(|d| d.path.clone()).unwrap_or_default(),
                 state: state_name(replica.state()),
+                disk_alive: disk.is_some_and(|disk| disk.alive),
                 promoted_unix_ms: promoted_unix_ms(volume, group, &replica.disk_id),
                 incarnation: replica.incarnation,
                 rebuild_epoch: replica.rebuild_epoch,
@@ -180,7 +183,10 @@ async fn list(
         vec![
             cell(&r.volume),
             cell(r.group),
-            health(state_text(r), r.state == "in-sync"),
+            match r.disk_alive {
+                true => health(state_text(r), r.state == "in-sync"),
+                false => health(format!("{} (offline)", state_text(r)), false),
+            },
             cell(&r.node),
             cell(&r.path),
             cell(r.used_bytes.map_or_else(|| "-".to_owned(), size::format)),

@@ -13,6 +13,7 @@ use crate::dashboard::view::{self, Health, Progress};
 use crate::health::volume_health;
 use crate::model::{Attachment, Volume};
 use crate::planner::DiskView as _;
+use crate::reports::{Repair, Repairs};
 
 /// Maximum page size.
 const PAGE_MAX: u64 = 500;
@@ -261,11 +262,11 @@ fn progress(pace: &pb::RebuildPace, volume: &Volume) -> Option<Progress> {
     })
 }
 
-pub(super) fn rebuilds(cx: &Context) -> view::Rebuilds {
+pub(super) fn rebuilds(cx: &Context) -> Repairs {
     let (total, rebuilds) = with_scene(cx, list_rebuilds);
     let repairs = cx.leader.relocations.last();
     let reason = repairs.unplaced.first().map(|u| u.reason.clone());
-    view::Rebuilds {
+    Repairs {
         waiting: repairs.waiting,
         unplaced: repairs.unplaced_total,
         unplaced_reason: reason.unwrap_or_default(),
@@ -274,24 +275,36 @@ pub(super) fn rebuilds(cx: &Context) -> view::Rebuilds {
     }
 }
 
-fn list_rebuilds(scene: &Scene<'_>) -> (u64, Vec<view::Rebuild>) {
+fn list_rebuilds(scene: &Scene<'_>) -> (u64, Vec<Repair>) {
     let (mut total, mut found) = (0, Vec::new());
-    for volume in scene.state.volumes().filter(|v| v.is_behind()) {
-        let behind = |r: &view::Replica| r.state != state_name(ReplicaState::InSync);
-        for replica in replicas(scene, volume).into_iter().filter(behind) {
+    for volume in scene.state.volumes() {
+        let is_offline = |disk| !scene.view.alive(disk);
+        if !volume.is_behind() && !volume.all_replicas().any(|(_, r)| is_offline(r.disk)) {
+            continue;
+        }
+        for disk in volume.disks() {
+            let mut replica = replica(scene, volume, disk);
+            match replica.state == state_name(ReplicaState::InSync) {
+                true if is_offline(disk) => "offline".clone_into(&mut replica.state),
+                true => continue,
+                false => {}
+            }
             total += 1;
-            found.push(view::Rebuild {
-                volume: match volume.hidden {
-                    true => format!("{} (deleted)", volume.name),
-                    false => volume.name.clone(),
+            found.push(Repair {
+                volume_id: volume.id.to_string(),
+                deleted: volume.hidden,
+                rebuild: view::Rebuild {
+                    volume: match volume.hidden {
+                        true => format!("{} (deleted)", volume.name),
+                        false => volume.name.clone(),
+                    },
+                    replica,
                 },
-                replica,
             });
         }
     }
-    found.sort_by(|a, b| {
-        let key = |r: &view::Rebuild| (r.replica.rebuild.is_none(), r.volume.clone());
-        key(a).cmp(&key(b))
+    found.sort_by_cached_key(|Repair { rebuild, .. }| {
+        (rebuild.replica.rebuild.is_none(), rebuild.volume.clone())
     });
     found.truncate(REBUILDS_MAX);
     (total, found)

@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::time::Duration;
 
 use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, Helper, NbdClient, binary, wait_until};
+use ashlar_tests::views;
 use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -18,6 +19,12 @@ fn cluster(members: u32) -> Cluster {
     });
     cluster.wait_feature_level();
     cluster
+}
+
+#[track_caller]
+fn assert_views_agree(cluster: &Cluster) {
+    let found = views::disagreements(&|words| Ok(cluster.json(words)), true);
+    assert_eq!(found.unwrap(), [""; 0]);
 }
 
 fn named(events: &Value, name: &str) -> Vec<Value> {
@@ -65,6 +72,7 @@ fn events_outlive_their_leader_and_a_member_without_quorum_says_what_it_knew() {
         members.find(|member| member["down"] == true).cloned()
     });
     assert_eq!(down["id"], first);
+    assert_views_agree(&cluster);
     let of_node = cluster.json(&["events", "--node", "node-1"]);
     let deaths = named(&of_node, "AshlarNodeSilent");
     assert_eq!((deaths.len(), &deaths[0]["count"]), (1, &2.into()));
@@ -102,7 +110,7 @@ fn events_outlive_their_leader_and_a_member_without_quorum_says_what_it_knew() {
 }
 
 #[test]
-fn space_adds_up_and_a_full_disk_names_its_largest_user() {
+fn views_agree_on_a_full_disk_and_name_its_largest_user() {
     let cluster = cluster(1);
     let block = vec![7; 1 << 20];
     let fill = |name: &str, mebibytes: u64| {
@@ -124,23 +132,25 @@ fn space_adds_up_and_a_full_disk_names_its_largest_user() {
     let (_export, written) = fill("large", 256);
     written.unwrap_err();
 
-    wait_until("views that agree", PATIENCE, || {
-        let space = cluster.json(&["cluster", "space"]);
-        let part = |name: &str| space[format!("{name}_bytes")].as_u64().unwrap();
-        let parts = ["volume", "deleted", "trash", "leftover", "overhead"].map(part);
-        assert_eq!(parts.iter().sum::<u64>(), part("used"), "{space}");
-        let usage = cluster.json(&["volume", "usage"])[0]["used_bytes"].clone();
-        let listed = cluster.json(&["volume", "list"])[0].clone();
-        let status = cluster.json(&["status"]);
+    wait_until("the leader's view of it", PATIENCE, || {
+        let (space, status) = (
+            cluster.json(&["cluster", "space"]),
+            cluster.json(&["status"]),
+        );
         let full = named(&status["conditions"], "AshlarPoolFull").pop()?;
         let holds = [
-            parts[1..3] == [8 << 20, 4 << 20],
-            status["used_bytes"] == part("used"),
-            usage == parts[..3].iter().sum::<u64>(),
-            listed["used_bytes"] == parts[0],
-            listed["health"] == "degraded",
+            space["deleted_bytes"] == 8 << 20 && space["trash_bytes"] == 4 << 20,
+            cluster.json(&["volume", "list"])[0]["health"] == "degraded",
             full["action"].as_str()?.contains("disks: large with"),
         ];
-        (holds == [true; 6]).then_some(())
+        (holds == [true; 3]).then_some(())
     });
+    assert_views_agree(&cluster);
+
+    cluster.ok(&["dev", "kill", "daemon-1"]);
+    wait_until("three offline replicas", PATIENCE, || {
+        let repairs = cluster.json(&["cluster", "repairs"]);
+        (repairs["replicas"].as_array()?.len() == 3).then_some(())
+    });
+    assert_views_agree(&cluster);
 }
