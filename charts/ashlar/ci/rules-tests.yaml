@@ -160,13 +160,19 @@ tests:
   - interval: 1m
     input_series:
       - { series: 'ashlar_certificate_lifetime_seconds{namespace="ashlar-system",pod="s1"}', values: 604800x149 }
-      - { series: 'ashlar_certificate_remaining_seconds{namespace="ashlar-system",pod="s1"}', values: 520000x69 300000x79 }
+      - { series: 'ashlar_certificate_remaining_seconds{namespace="ashlar-system",pod="s1"}', values: 520000x69 300000x77 0x2 }
       - { series: 'ashlar_volume_errors_total{namespace="ashlar-system",instance_node="n1",volume="v"}', values: 0+1x149 }
       - { series: 'ashlar_metadata_volume_claim{namespace="ashlar-system",volume="v",claim="shop/db"}', values: 1x149 }
     promql_expr_test:
       - expr: count(ALERTS{alertname="AshlarCertificateExpires"}) or vector(0)
         eval_time: 65m
         exp_samples: [{ value: 0, labels: "{}" }]
+      - expr: count(ALERTS{alertname="AshlarCertificateExpired"}) or vector(0)
+        eval_time: 145m
+        exp_samples: [{ value: 0, labels: "{}" }]
+      - expr: count(ALERTS{alertname="AshlarCertificateExpired",alertstate="firing"})
+        eval_time: 150m
+        exp_samples: [{ value: 1, labels: "{}" }]
       - expr: count(ALERTS{alertname="AshlarCertificateExpires",alertstate="firing"})
         eval_time: 145m
         exp_samples: [{ value: 1, labels: "{}" }]

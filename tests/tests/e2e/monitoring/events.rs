@@ -4,7 +4,9 @@
 use std::fs::{self, File};
 use std::time::Duration;
 
-use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, Helper, NbdClient, binary, wait_until};
+use ashlar_tests::e2e::{
+    Cluster, ClusterSpec, Export, Helper, NbdClient, binary, run_ok, wait_until,
+};
 use ashlar_tests::views;
 use serde_json::Value;
 
@@ -107,6 +109,19 @@ fn events_outlive_their_leader_and_a_member_without_quorum_says_what_it_knew() {
     assert!(known["age_seconds"].is_u64(), "{known}");
     let kept = cluster.json(&["--timeout", "1", "events"]);
     assert_eq!(named(&kept, "CreateVolume").len(), 1);
+
+    let bundle = cluster.scratch("bundle.tar.zst");
+    let bundle = bundle.to_str().unwrap();
+    cluster.ok(&["--timeout", "1", "support-bundle", "--to", bundle]);
+    for (file, text) in [
+        ("cluster-status", "last_known"),
+        ("events", "CreateVolume"),
+        ("volume-list", "skipped"),
+    ] {
+        let name = format!("ashlar-support/commands/{file}.json");
+        let found = run_ok("tar", &["--zstd", "-xOf", bundle, &name]);
+        assert!(found.contains(text), "{name}: {found}");
+    }
 }
 
 #[test]

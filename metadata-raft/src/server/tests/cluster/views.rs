@@ -3,7 +3,9 @@
 use serde::de::DeserializeOwned;
 
 use super::*;
-use crate::dashboard::view::{Health, History, Nodes, Overview, Rebuilds, Usage, Volumes};
+use crate::dashboard::view::{
+    Health, HealthReport, History, Nodes, Overview, Rebuilds, Usage, Volumes,
+};
 
 pub(super) async fn view<T: DeserializeOwned>(
     client: &mut MetadataClient<Channel>,
@@ -84,5 +86,39 @@ async fn a_follower_tells_what_the_leader_knows() {
             query: query.into(),
         };
         assert_eq!(client.get_view(request).await.unwrap_err().code(), code);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_certificates_of_daemons_and_clients_are_reported_until_they_are_renewed() {
+    let cluster = Cluster::start(1).await;
+    cluster.keep_alive(1..=3);
+    cluster.populate().await;
+    let mut client = cluster.client(1);
+    let volume = create(&mut client, "v").await.unwrap();
+    client.open_volume(open(&volume, 1)).await.unwrap();
+    for (remaining_seconds, expected) in [
+        (60, vec![("AshlarCertificateExpires", 2)]),
+        (0, vec![("AshlarCertificateExpired", 2)]),
+        (3600, vec![]),
+    ] {
+        let certificate = Some(pb::CertificateValidity {
+            remaining_seconds,
+            lifetime_seconds: 3600,
+        });
+        let beat = pb::HeartbeatRequest {
+            certificate,
+            ..heartbeat(1, Vec::new())
+        };
+        let activity = pb::ReportActivityRequest {
+            certificate,
+            ..report(1, &volume)
+        };
+        client.heartbeat(beat).await.unwrap();
+        client.report_activity(activity).await.unwrap();
+        let health: HealthReport = view(&mut client, "health").await;
+        let found = health.alerts.iter().map(|a| (a.name.as_str(), a.count));
+        let found = found.filter(|(name, _)| name.contains("Certificate"));
+        assert_eq!(Vec::from_iter(found), expected);
     }
 }
