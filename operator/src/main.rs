@@ -16,6 +16,7 @@
 //! - No volume I/O waits for it, and no deletion of a custom resource reaches the cluster.
 
 mod certificates;
+mod claims;
 mod config;
 mod context;
 mod members;

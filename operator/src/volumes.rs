@@ -19,12 +19,12 @@ use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, Pod, PodSpec
 use kube::ResourceExt as _;
 use serde_json::json;
 
-use crate::SLOW;
 use crate::context::Context;
 use crate::members::survey::claim_reference;
 use crate::resources::{API_VERSION, ReplicaStatus, StorageVolume, VolumeStatus, is_object_name};
 use crate::rounds::{Errors, repeat};
 use crate::status::{self, Condition};
+use crate::{SLOW, claims};
 
 /// Longer than an election or a rolling update keeps the metadata cluster from responding.
 const UNKNOWN_AFTER: Duration = Duration::from_secs(30);
@@ -112,11 +112,15 @@ async fn publish(
             resources.remove(name.as_str()),
             volume.health.clone().unwrap_or_default(),
         );
+        let claim = bound_claim(&persistent, &volume.volume_id);
+        if let Some(claim) = claim.and_then(claim_text) {
+            let recorded = claims::record(cx, volume, &persistent[&volume.volume_id], &claim);
+            errors.note(name, recorded.await.map_err(Into::into));
+        }
         // A new leader has its verdict within seconds.
         if health.status() == pb::VolumeStatus::Unknown {
             continue;
         }
-        let claim = bound_claim(&persistent, &volume.volume_id);
         let status = VolumeStatus {
             id: id.clone(),
             claim: claim.and_then(claim_text),

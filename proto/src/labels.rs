@@ -4,6 +4,21 @@
 pub const CLAIM_NAMESPACE: &str = "csi.storage.k8s.io/pvc/namespace";
 /// The name of a volume's claim.
 pub const CLAIM_NAME: &str = "csi.storage.k8s.io/pvc/name";
+/// The StorageClass of a volume's claim.
+pub const CLAIM_CLASS: &str = "ashlar.io/claim-class";
+/// Its VolumeAttributesClass.
+pub const CLAIM_ATTRIBUTES_CLASS: &str = "ashlar.io/claim-attributes-class";
+/// Its access modes as Kubernetes names them, separated by `+`.
+pub const CLAIM_ACCESS_MODES: &str = "ashlar.io/claim-access-modes";
+/// `Filesystem` or `Block`.
+pub const CLAIM_VOLUME_MODE: &str = "ashlar.io/claim-volume-mode";
+/// The file system that its class requested.
+pub const CLAIM_FS_TYPE: &str = "ashlar.io/claim-fs-type";
+/// `NAMESPACE/NAME` of the claim that a volume was last bound to. It overrides the claim that the
+/// volume was created for, but only on the volume that [`BOUND_VOLUME`] names.
+pub const BOUND_CLAIM: &str = "ashlar.io/bound-claim";
+/// The id of the volume that got [`BOUND_CLAIM`]. Restored copies inherit both labels.
+pub const BOUND_VOLUME: &str = "ashlar.io/bound-volume";
 /// With the value `false`, on a volume or a requested snapshot: do not freeze the file system.
 pub const FREEZE: &str = "ashlar.io/freeze";
 /// With the value `true`, on a snapshot: its file system was frozen when it was reserved.

@@ -36,7 +36,7 @@ pub(super) async fn take(
     let mut items = Vec::with_capacity(volumes.len());
     for volume in volumes {
         items.push(pb::CreateSnapshotItem {
-            name: name(),
+            name: format!("{}-of-{}", name(), volumes.len()),
             volume_id: volume.clone(),
             labels: [(LABEL.to_owned(), repository.to_string())].into(),
         });
@@ -81,6 +81,13 @@ pub(super) async fn take(
             }
         }
     }
+}
+
+/// The number of snapshots that [`take`] took together with the one of this name, itself included.
+/// Older names do not record it.
+pub(crate) fn group_size(snapshot_name: &str) -> Option<usize> {
+    let (id, size) = snapshot_name.strip_prefix("backup-")?.split_once("-of-")?;
+    Uuid::parse_str(id).ok().and(size.parse().ok())
 }
 
 /// Deletes snapshots that were taken for backups or exports.

@@ -47,7 +47,10 @@ impl Destination {
     /// Returns `None` if the repository is missing and the job then has nothing to do.
     pub async fn open(&self, job: &pb::BackupJob) -> Result<Option<Repository>> {
         let action = job.request.as_ref().map(pb::BackupRequest::action);
-        let creates = job.create_repository || action == Some(BackupAction::Create);
+        let query = job.request.as_ref().and_then(|r| r.query.as_ref());
+        let creates = job.create_repository
+            || action == Some(BackupAction::Create)
+            || query.is_some_and(|query| query.create_repository);
         let opened = match creates && !self.lacks_key {
             true => self.location.open_or_create().await,
             false => self.location.open().await,
@@ -59,6 +62,12 @@ impl Destination {
                 Err(Failure::new(FailureKind::Usage, message).hint(
                     "start the worker that has the key, or create the repository with \
                      `ashlar backup create`",
+                ))
+            }
+            // A wrong URL or an unmounted directory proves nothing about a claim (P3).
+            Err(error @ BackupError::NoRepository(_)) if action == Some(BackupAction::History) => {
+                Err(Failure::from(error).hint(
+                    "check the repository's URL; if it is new, create it with `ashlar backup init`",
                 ))
             }
             Err(BackupError::NoRepository(_))

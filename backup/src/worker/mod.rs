@@ -7,6 +7,7 @@
 //! - Runs continue while the metadata cluster is unreachable (J4, J7).
 
 mod destination;
+mod history;
 mod request;
 mod scheduled;
 mod task;
@@ -20,6 +21,7 @@ use ashlar_proto::rpc::metadata as pb;
 use tonic::{Code, Status};
 
 use self::destination::Destination;
+use self::history::Catalog;
 use self::task::{Found, Task};
 use crate::failure::Result;
 use crate::{Cluster, Location};
@@ -74,6 +76,7 @@ pub struct Worker {
     client: FailoverClient,
     config: Config,
     verify_period: Duration,
+    catalog: Catalog,
     runs: Vec<(pb::BackupRunId, Task)>,
 }
 
@@ -85,6 +88,7 @@ impl Worker {
             client,
             config,
             verify_period: VERIFY_PERIOD,
+            catalog: Catalog::default(),
             runs: Vec::new(),
         }
     }
@@ -173,6 +177,7 @@ impl Worker {
             let cluster = Cluster::new(self.client.clone(), RUN_POLICY);
             let (destination, period) = (Destination::of(&job, &self.config), self.verify_period);
             let limit = VOLUME_TIMEOUT * job.volume_ids.len().max(1) as u32;
+            let catalog = self.catalog.clone();
             let task = Task::spawn(job.schedule.clone(), limit, move || async move {
                 let opened = async { destination?.open(&job).await };
                 let repository = match opened.await {
@@ -181,10 +186,9 @@ impl Worker {
                     Err(failure) => return Ok(Found::declined(failure)),
                 };
                 match job.request.clone() {
-                    Some(request) => Ok(Found {
-                        backups: request::execute(&cluster, repository, request).await?,
-                        ..Found::default()
-                    }),
+                    Some(request) => {
+                        request::execute(&cluster, repository, &catalog, request).await
+                    }
                     None => scheduled::execute(&cluster, repository, &job, period).await,
                 }
             });

@@ -6,8 +6,11 @@ use ashlar_proto::backup_request::{MARKER, SOURCE_LABEL};
 use ashlar_proto::rpc::metadata::{self as pb, BackupAction};
 use uuid::Uuid;
 
+use super::history::Catalog;
+use super::task::Found;
 use crate::create::{Backup, Options, Subject};
 use crate::failure::{Failure, FailureKind as Kind, Result};
+use crate::repository::manifest::parse_object_name;
 use crate::repository::writer;
 use crate::{BackupError, Cluster, Manifest, Repository, Silent, restore, retention};
 
@@ -16,8 +19,9 @@ const LISTED_MAX: usize = 500;
 pub(super) async fn execute(
     cluster: &Cluster,
     repository: Repository,
+    catalog: &Catalog,
     request: pb::BackupRequest,
-) -> Result<Vec<pb::BackupInfo>> {
+) -> Result<Found> {
     let id = Uuid::from_slice(&request.id).unwrap_or_default();
     let backups = match request.action() {
         BackupAction::Create => create(cluster, &repository, id).await?,
@@ -36,6 +40,13 @@ pub(super) async fn execute(
             backups.truncate(LISTED_MAX);
             backups
         }
+        BackupAction::History => {
+            let query = request.query.unwrap_or_default();
+            return Ok(Found {
+                history: Some(Box::pin(catalog.query(&repository, &query)).await?),
+                ..Found::default()
+            });
+        }
         BackupAction::Unspecified => {
             return Err(Failure::new(
                 Kind::Usage,
@@ -43,7 +54,10 @@ pub(super) async fn execute(
             ));
         }
     };
-    Ok(backups.iter().map(info).collect())
+    Ok(Found {
+        backups: backups.iter().map(info).collect(),
+        ..Found::default()
+    })
 }
 
 async fn create(cluster: &Cluster, repository: &Repository, id: Uuid) -> Result<Vec<Manifest>> {
@@ -73,6 +87,15 @@ async fn create(cluster: &Cluster, repository: &Repository, id: Uuid) -> Result<
 
 /// The backups that have this id or were made from this snapshot, oldest first.
 async fn find(repository: &Repository, id: Uuid) -> Result<Vec<Manifest>> {
+    // A backup id is in the name, which spares reading all manifests.
+    let mut names = repository.manifest_names().await?.into_iter();
+    let is_named = |name: &String| parse_object_name(name).is_some_and(|(_, backup)| backup == id);
+    if let Some(name) = names.find(is_named) {
+        return match repository.manifest(&name).await {
+            Err(BackupError::Missing(_)) => Ok(Vec::new()),
+            manifest => Ok(vec![manifest?]),
+        };
+    }
     let (mut backups, unreadable) = repository.backups().await?;
     backups.retain(|m| m.backup_id == id || m.origin.snapshot_id == id);
     match unreadable.into_iter().next() {
@@ -115,7 +138,7 @@ async fn delete(repository: &Repository, id: Uuid) -> Result<()> {
     Ok(())
 }
 
-fn info(manifest: &Manifest) -> pb::BackupInfo {
+pub(super) fn info(manifest: &Manifest) -> pb::BackupInfo {
     let origin = &manifest.origin;
     let label = |name: &str| origin.labels.get(name);
     pb::BackupInfo {
@@ -128,5 +151,7 @@ fn info(manifest: &Manifest) -> pb::BackupInfo {
         schedule: manifest.schedule.clone().unwrap_or_default(),
         claim: ashlar_proto::labels::claim(label).unwrap_or_default(),
         encrypted_volume: label("csi.ashlar.io/encryption").is_some(),
+        cluster_id: origin.cluster_id.into(),
+        ..Default::default()
     }
 }

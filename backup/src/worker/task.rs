@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use ashlar_proto::rpc::metadata::{
-    BackupInfo, BackupRunOutcome as Outcome, BackupRunResult, BackupVerification,
+    BackupHistory, BackupInfo, BackupRunOutcome as Outcome, BackupRunResult, BackupVerification,
 };
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
@@ -27,6 +27,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 pub(super) struct Found {
     /// Of a request.
     pub backups: Vec<BackupInfo>,
+    pub history: Option<BackupHistory>,
     pub verification: Option<BackupVerification>,
     /// Set if the run failed all the same.
     pub failure: Option<Failure>,
@@ -105,6 +106,7 @@ impl Task {
                         Some(failure) => self.finish(Outcome::Failed, describe(failure)),
                     };
                     (result.backups, result.verification) = (found.backups, found.verification);
+                    result.history = found.history;
                     result.declined = found.is_declined;
                 }
                 Err(message) => _ = self.finish(Outcome::Failed, message),
@@ -154,6 +156,7 @@ impl Task {
             outcome: outcome.into(),
             message,
             backups: Vec::new(),
+            history: None,
             verification: None,
             declined: false,
         })

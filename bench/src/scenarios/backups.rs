@@ -431,6 +431,7 @@ async fn request_restore(
             action: pb::BackupAction::Restore.into(),
             id: backup.parse::<SnapshotId>()?.to_vec(),
             volume_id: client.create_volume(create).await?.into_inner().volume_id,
+            query: None,
         }),
     };
     let began = Instant::now();

@@ -46,26 +46,10 @@ impl Backup {
             action: action.into(),
             id: self.0.to_vec(),
             volume_id: volume_id.to_vec(),
+            query: None,
         };
-        let (doing, began) = (self.doing(action), Instant::now());
-        while began.elapsed() < WORKER_WAIT {
-            let ask = pb::RequestBackupRequest {
-                request_id: request_id(),
-                request: Some(request.clone()),
-            };
-            match metadata
-                .ask(&doing, ask, async |mut c, q| c.request_backup(q).await)
-                .await?
-                .result
-            {
-                None => tokio::time::sleep(POLL_INTERVAL).await,
-                Some(result) if result.outcome() == pb::BackupRunOutcome::Done => {
-                    return Ok(Some(result.backups));
-                }
-                Some(result) => return Err(Error::remote(doing, Status::internal(result.message))),
-            }
-        }
-        Ok(None)
+        let result = submit(metadata, &self.doing(action), request).await?;
+        Ok(result.map(|result| result.backups))
     }
 
     /// As [`Self::attempt`], but an unfinished action is an error that callers retry.
@@ -85,7 +69,10 @@ impl Backup {
             BackupAction::Create => "upload",
             BackupAction::Restore => "restore",
             BackupAction::Delete => "delete",
-            BackupAction::Find | BackupAction::List | BackupAction::Unspecified => "find",
+            BackupAction::Find
+            | BackupAction::List
+            | BackupAction::History
+            | BackupAction::Unspecified => "find",
         };
         format!("{verb} {}", self.handle())
     }
@@ -105,4 +92,31 @@ impl Backup {
             ..rpc::Snapshot::default()
         }))
     }
+}
+
+/// Waits for the successful result of a request. Returns `None` if it is still queued or running.
+pub(super) async fn submit(
+    metadata: &Metadata,
+    doing: &str,
+    request: pb::BackupRequest,
+) -> Result<Option<pb::BackupRunResult>> {
+    let began = Instant::now();
+    while began.elapsed() < WORKER_WAIT {
+        let ask = pb::RequestBackupRequest {
+            request_id: request_id(),
+            request: Some(request.clone()),
+        };
+        match metadata
+            .ask(doing, ask, async |mut c, q| c.request_backup(q).await)
+            .await?
+            .result
+        {
+            None => tokio::time::sleep(POLL_INTERVAL).await,
+            Some(result) if result.outcome() == pb::BackupRunOutcome::Done => {
+                return Ok(Some(result));
+            }
+            Some(result) => return Err(Error::remote(doing, Status::internal(result.message))),
+        }
+    }
+    Ok(None)
 }

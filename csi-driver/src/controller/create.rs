@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use ashlar_platform::os::random::request_id;
 use ashlar_platform::telemetry;
+use ashlar_proto::backup_request::SOURCE_LABEL;
 use ashlar_proto::ids::SnapshotId;
 use ashlar_proto::placement::Placement;
 use ashlar_proto::rpc::metadata as pb;
@@ -16,10 +17,11 @@ use tonic::{Code, Status};
 
 use super::backups::Backup;
 use super::source::Source;
-use super::{ControllerService, csi_volume};
+use super::{ControllerService, claims, csi_volume, snapshot_common};
 use crate::clients::metadata::Metadata;
 use crate::error::{Error, Result};
 use crate::params::attributes_class::Attributes;
+use crate::params::restore::Policy;
 use crate::params::storage_class::{NAME_LABEL, Parameters};
 use crate::params::validate::{Access, Capability, Range};
 use crate::params::{topology, validate, volume_id};
@@ -45,6 +47,8 @@ struct Wish {
     source: Option<Source>,
     /// What to restore instead.
     backup: Option<Backup>,
+    /// How to find `backup`, if the request names no source and the class opts in.
+    policy: Option<Policy>,
 }
 
 impl Wish {
@@ -108,7 +112,32 @@ impl Wish {
             near,
             source: Source::parse(content.filter(|_| backup.is_none()))?,
             backup,
+            policy: Policy::parse(&request.parameters)?.filter(|_| content.is_none()),
         })
+    }
+
+    /// Selects the claim's latest backup. A volume that exists keeps its source (P5).
+    async fn select_backup(&mut self, metadata: &Metadata, policy: &Policy) -> Result<()> {
+        let id = match metadata.volume_named(&self.name).await? {
+            Some(volume) => {
+                let label = volume.labels.get(SOURCE_LABEL);
+                label.and_then(|id| snapshot_common::parse(id))
+            }
+            None => {
+                let (name, capabilities) = (&self.csi_name, &self.capabilities);
+                let latest = claims::latest_backup(metadata, policy, name, capabilities).await?;
+                let Some(latest) = latest else {
+                    return Ok(());
+                };
+                // The claim may have been expanded without a change of its manifest.
+                self.range.required = self.range.required.max(Some(latest.size_bytes));
+                let invalid = Error::Internal("the backup worker sent an invalid backup id");
+                Some(SnapshotId::from_slice(&latest.backup_id).ok_or(invalid)?)
+            }
+        };
+        self.backup = id.map(Backup);
+        (self.parameters.origin).extend(self.backup.map(Backup::label));
+        Ok(())
     }
 
     /// Whether a volume is in the pool that is wished for, or on its way there.
@@ -190,6 +219,9 @@ impl Wish {
             let nodes = metadata.nodes().await?;
             let names = nodes.iter().map(|node| node.name.as_str());
             self.near = Some(topology::node_name(value, names).to_owned());
+        }
+        if let Some(policy) = self.policy.take() {
+            Box::pin(self.select_backup(metadata, &policy)).await?;
         }
         let outcome = Box::pin(self.find_or_make(metadata)).await;
         // A copy becomes what is wished for in several steps, and the last ones may be refused.
@@ -374,6 +406,9 @@ impl Wish {
         let placement = attributes.placement.unwrap_or_default();
         let mut labels = self.parameters.labels(&self.csi_name);
         labels.extend(placement.label());
+        if labels.contains_key(ashlar_proto::labels::CLAIM_NAME) {
+            labels.extend(claims::labels(&self.capabilities));
+        }
         labels.extend(attributes.weight().map(Weight::label));
         let request = pb::CreateVolumeRequest {
             source: self.source.map(Source::asked),
@@ -519,8 +554,13 @@ impl ControllerService {
             .locks
             .run(&key, async move { wish.fulfil(&metadata).await })
             .await?;
+        let mut volume = csi_volume(&volume);
+        // A backup that the class selected is no source that the caller knows.
+        if request.volume_content_source.is_none() {
+            volume.content_source = None;
+        }
         Ok(rpc::CreateVolumeResponse {
-            volume: Some(csi_volume(&volume)),
+            volume: Some(volume),
         })
     }
 

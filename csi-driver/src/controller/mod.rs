@@ -5,6 +5,7 @@
 
 mod backups;
 mod capacity;
+mod claims;
 mod create;
 mod expand;
 pub mod group;

@@ -3,6 +3,7 @@
 pub mod attributes_class;
 mod labels;
 pub mod publish_context;
+pub(crate) mod restore;
 pub mod schedules;
 pub mod storage_class;
 pub mod topology;

@@ -12,7 +12,7 @@ use std::fmt;
 use crate::error::{Error, Result};
 use crate::params::attributes_class::{self, Attributes};
 use crate::params::validate::is_domain_name;
-use crate::params::{labels, schedules};
+use crate::params::{labels, restore, schedules};
 
 /// Space that encryption reserves at the start of a volume.
 pub const LUKS_HEADER_BYTES: u64 = 4 << 20;
@@ -208,6 +208,7 @@ impl Parameters {
         }
         parameters.attributes.check(FIELD)?;
         parameters.origin.extend(schedules::labels(map)?);
+        restore::Policy::parse(map)?;
         let mut of_encryption = [ENCRYPTION_DISCARD, SHARE_SECRET].into_iter();
         if parameters.encryption.is_none()
             && let Some(key) = of_encryption.find(|key| map.contains_key(*key))
@@ -315,12 +316,13 @@ impl Parameters {
                 }
                 self.origin.insert(key.to_owned(), value.to_owned());
             }
-            key if names_secret(key) || schedules::is_key(key) => {}
+            key if names_secret(key) || schedules::is_key(key) || restore::is_key(key) => {}
             unknown => {
                 return Err(Error::invalid(
                     format!("{FIELD}[{}]", shown(unknown)),
                     format!(
-                        "unknown parameter; accepted: {ACCEPTED}, {}, {}",
+                        "unknown parameter; accepted: {ACCEPTED}, {}, {}, {}",
+                        restore::ACCEPTED,
                         schedules::ACCEPTED,
                         attributes_class::ACCEPTED
                     ),

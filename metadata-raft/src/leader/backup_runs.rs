@@ -62,6 +62,7 @@ struct Entry {
     end: Option<End>,
     /// Set for a request: its result, once it has ended.
     backups: Option<Vec<pb::BackupInfo>>,
+    history: Option<pb::BackupHistory>,
     verification: Option<pb::BackupVerification>,
 }
 
@@ -146,6 +147,7 @@ impl BackupRuns {
             volume_ids: Vec::new(),
             end: None,
             backups: None,
+            history: None,
             verification: None,
         });
     }
@@ -156,8 +158,11 @@ impl BackupRuns {
         request: pb::BackupRequest,
         now: Instant,
     ) -> Result<Option<pb::BackupRunResult>, Status> {
+        // Only the same query gets a result (P3).
+        let query = request.query.as_ref().map(prost::Message::encode_to_vec);
+        let query = query.unwrap_or_default();
         let id = BackupRunId {
-            schedule_id: [request.id.as_slice(), &request.volume_id].concat(),
+            schedule_id: [request.id.as_slice(), &request.volume_id, &query].concat(),
             number: request.action() as u64,
         };
         self.runs
@@ -174,16 +179,15 @@ impl BackupRuns {
                 "no backup worker is running".to_owned(),
             ),
         };
-        let backups = self
-            .runs
-            .iter_mut()
-            .find(|run| run.id == id)
-            .and_then(|run| run.backups.take());
+        let run = self.runs.iter_mut().find(|run| run.id == id);
+        let (backups, history) =
+            run.map_or((None, None), |run| (run.backups.take(), run.history.take()));
         self.remove(&id);
         Ok(Some(pb::BackupRunResult {
             outcome: outcome.into(),
             message,
             backups: backups.unwrap_or_default(),
+            history,
             declined: false,
             verification: None,
         }))
@@ -217,6 +221,7 @@ impl BackupRuns {
             volume_ids: Vec::new(),
             end: None,
             backups: Some(Vec::new()),
+            history: None,
             verification: None,
         });
         Ok(())
@@ -272,6 +277,7 @@ impl BackupRuns {
                 run.verification = held.result.as_ref().and_then(|r| r.verification.clone());
                 if let (Some(backups), Some(result)) = (&mut run.backups, &held.result) {
                     backups.clone_from(&result.backups);
+                    run.history.clone_from(&result.history);
                 }
             }
             if !run.is_received {
@@ -429,6 +435,7 @@ mod tests {
             declined: false,
             verification: None,
             backups: Vec::new(),
+            history: None,
             outcome: pb::BackupRunOutcome::Done.into(),
             message: String::new(),
         };

@@ -11,6 +11,10 @@ use crate::consensus::fault::{Fault, refusal_status};
 use crate::context::Context;
 use crate::model::Feature;
 
+/// Two labels and a slash.
+const CLAIM_BYTES_MAX: usize = 641;
+const MEASURED_MAX: usize = 100;
+
 pub(crate) async fn request_backup(
     cx: &Context,
     request: pb::RequestBackupRequest,
@@ -26,10 +30,30 @@ pub(crate) async fn request_backup(
     if action == pb::BackupAction::Restore || !request.volume_id.is_empty() {
         convert::volume_id(&request.volume_id)?;
     }
+    if action == pb::BackupAction::History {
+        check_query(request.query.as_ref())?;
+    }
     cx.consensus.linearize().await?;
     Ok(pb::RequestBackupResponse {
         result: submit(cx, request)?,
     })
+}
+
+/// An older member that forwards a request drops its query.
+fn check_query(query: Option<&pb::BackupHistoryQuery>) -> Result<(), Status> {
+    let query = query.ok_or_else(|| {
+        Status::invalid_argument("query: is missing; upgrade all metadata members")
+    })?;
+    if query.claim.len() > CLAIM_BYTES_MAX || query.measure_ids.len() > MEASURED_MAX {
+        return Err(Status::invalid_argument(format!(
+            "query: accepted are a claim of {CLAIM_BYTES_MAX} bytes and {MEASURED_MAX} measure_ids"
+        )));
+    }
+    let after = Some(&query.after_backup_id).filter(|id| !id.is_empty());
+    for id in query.measure_ids.iter().chain(after) {
+        convert::id("query", id, SnapshotId::from_slice)?;
+    }
+    Ok(())
 }
 
 /// Queues a request, or takes its result.

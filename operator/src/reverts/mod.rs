@@ -278,7 +278,16 @@ async fn start(
         "ownerReferences": cx.owner_references().await?,
     });
     job["metadata"]["labels"][VOLUME] = json!(id);
-    job["spec"]["template"]["spec"]["containers"][0]["args"] = json!(arguments);
+    let pod = &mut job["spec"]["template"]["spec"];
+    // A revert to a snapshot must not wait for the repository's NFS server.
+    if arguments.first().is_none_or(|command| command != "backup") {
+        for list in ["/volumes", "/containers/0/volumeMounts"] {
+            if let Some(list) = pod.pointer_mut(list).and_then(|list| list.as_array_mut()) {
+                list.retain(|item| item["name"] != "repository");
+            }
+        }
+    }
+    pod["containers"][0]["args"] = json!(arguments);
     target
         .record(cx, request)
         .await
@@ -383,7 +392,7 @@ async fn find_backup(cx: &Context, id: SnapshotId) -> anyhow::Result<Option<Vec<
     let find = pb::BackupRequest {
         action: pb::BackupAction::Find.into(),
         id: id.to_vec(),
-        volume_id: Vec::new(),
+        ..Default::default()
     };
     let request = pb::RequestBackupRequest {
         request_id: request_id(),

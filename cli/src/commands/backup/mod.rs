@@ -4,6 +4,7 @@
 //! - `list`, `show`, `verify` and `restore` need no write access to the repository.
 //! - Keys and credentials come only from files and the environment, and are never printed.
 
+mod claims;
 mod create;
 mod restore;
 pub mod worker;
@@ -40,6 +41,10 @@ pub enum BackupCommand {
         #[arg(long)]
         volume: Option<String>,
     },
+    /// List the backups of Kubernetes claims in the backup workers' default repository
+    Claims(claims::ClaimsArgs),
+    /// Create the backup workers' default repository, unless it exists
+    Init,
     /// Show a backup
     Show {
         /// Backup id or id prefix
@@ -272,7 +277,10 @@ pub async fn run_alone(command: &BackupCommand, output: Output) -> Option<Result
             Box::pin(restore::to_file(args, args.file.as_ref()?, output)).await
         }
         BackupCommand::Upgrade { repository, yes } => upgrade(repository, *yes, output).await,
-        BackupCommand::Create(_) | BackupCommand::Worker(_) => {
+        BackupCommand::Create(_)
+        | BackupCommand::Worker(_)
+        | BackupCommand::Claims(_)
+        | BackupCommand::Init => {
             return None;
         }
         BackupCommand::List { repository, volume } => {
@@ -318,6 +326,8 @@ pub async fn run(command: &BackupCommand, context: &mut Context) -> Result<()> {
         BackupCommand::Create(args) => create::run(args, context).await,
         BackupCommand::Restore(args) => restore::run(args, context).await,
         BackupCommand::Worker(args) => worker::run(args, context).await,
+        BackupCommand::Claims(args) => claims::list(args, context).await,
+        BackupCommand::Init => claims::init(context).await,
         other => match run_alone(other, context.output).await {
             Some(result) => result,
             None => Ok(()),

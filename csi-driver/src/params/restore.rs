@@ -1,0 +1,150 @@
+//! The StorageClass parameters with which a new claim starts from its latest backup, and the choice
+//! of that backup (docs/internals/claim-restore.md, P4).
+
+use std::collections::{BTreeSet, HashMap};
+
+use ashlar_proto::labels;
+use ashlar_proto::rpc::metadata as pb;
+use uuid::Uuid;
+
+use crate::error::{Error, Result};
+
+const ENABLE: &str = "restoreFromBackup";
+const CLUSTERS: &str = "restoreClusters";
+const IGNORED: &str = "restoreIgnoreClusters";
+
+/// For messages.
+pub(crate) const ACCEPTED: &str = "restoreFromBackup (true or false), restoreClusters (cluster \
+    ids), restoreIgnoreClusters (cluster ids, or *)";
+
+/// Whether a parameter is one of these.
+pub(crate) fn is_key(key: &str) -> bool {
+    [ENABLE, CLUSTERS, IGNORED].contains(&key)
+}
+
+/// The backups that a new claim may start from.
+#[derive(Debug)]
+pub(crate) struct Policy {
+    /// `NAMESPACE/NAME`. A request for the capacity has none.
+    claim: Option<String>,
+    clusters: BTreeSet<Uuid>,
+    /// `None` stands for all other clusters.
+    ignored: Option<BTreeSet<Uuid>>,
+}
+
+impl Policy {
+    /// Returns `None` if the class does not opt in.
+    pub fn parse(parameters: &HashMap<String, String>) -> Result<Option<Self>> {
+        let invalid = |key: &str, why: &str| Error::invalid(format!("parameters[{key}]"), why);
+        let value = |key: &str| parameters.get(key).map(|text| text.trim());
+        let ids = |key: &str| -> Result<BTreeSet<Uuid>> {
+            let words = value(key).unwrap_or_default().split(',').map(str::trim);
+            let ids = words.filter(|word| !word.is_empty()).map(Uuid::parse_str);
+            ids.collect::<std::result::Result<_, _>>().map_err(|_| {
+                let why = "must be comma-separated cluster ids, as in `ashlar backup claims`";
+                invalid(key, why)
+            })
+        };
+        let policy = Self {
+            claim: labels::claim(|key| parameters.get(key)),
+            clusters: ids(CLUSTERS)?,
+            ignored: (value(IGNORED) != Some("*"))
+                .then(|| ids(IGNORED))
+                .transpose()?,
+        };
+        let mut dependent = [CLUSTERS, IGNORED].into_iter();
+        match (value(ENABLE), dependent.find(|key| value(key).is_some())) {
+            (Some("true"), _) => Ok(Some(policy)),
+            (None, Some(key)) => Err(invalid(key, "needs restoreFromBackup")),
+            (None | Some("false"), _) => Ok(None),
+            (Some(_), _) => Err(invalid(ENABLE, "accepted: true, false")),
+        }
+    }
+
+    /// `NAMESPACE/NAME`.
+    pub fn claim(&self) -> Result<&str> {
+        self.claim.as_deref().ok_or_else(|| {
+            Error::invalid(
+                format!("parameters[{ENABLE}]"),
+                "needs the claim's name: run external-provisioner with --extra-create-metadata",
+            )
+        })
+    }
+
+    /// The backup to start from, given all backups of the claim and the id of this cluster.
+    pub fn choose(
+        &self,
+        mut backups: Vec<pb::BackupInfo>,
+        own: &[u8],
+    ) -> Result<Option<pb::BackupInfo>> {
+        let claim = self.claim()?;
+        let cluster = |b: &pb::BackupInfo| Uuid::from_slice(&b.cluster_id).unwrap_or_default();
+        let is_allowed =
+            |b: &pb::BackupInfo| b.cluster_id == own || self.clusters.contains(&cluster(b));
+        let is_ignored = |b: &pb::BackupInfo| {
+            let ignored = self.ignored.as_ref();
+            ignored.is_none_or(|ids| ids.contains(&cluster(b)))
+        };
+        backups.retain(|b| b.claim == claim && (is_allowed(b) || !is_ignored(b)));
+        match backups.into_iter().max_by_key(|b| b.snapshot_unix_ms) {
+            Some(latest) if !is_allowed(&latest) => Err(Error::Precondition(format!(
+                "the latest backup of claim {claim} is from cluster {}, which the StorageClass \
+                 does not name; add that id to {CLUSTERS} to restore it, or to {IGNORED}",
+                cluster(&latest)
+            ))),
+            latest => Ok(latest),
+        }
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    fn policy(more: &[(&str, &str)]) -> Result<Option<Policy>> {
+        let claim = [
+            (labels::CLAIM_NAMESPACE, "shop"),
+            (labels::CLAIM_NAME, "data"),
+        ];
+        let pairs = claim.iter().chain(more);
+        Policy::parse(&pairs.map(|(k, v)| ((*k).into(), (*v).into())).collect())
+    }
+
+    #[test]
+    fn a_claim_gets_only_its_own_backups_of_named_clusters() {
+        let [own, old, other] = [1, 2, 3].map(Uuid::from_u128);
+        let backup = |claim: &str, cluster: Uuid, snapshot_unix_ms| pb::BackupInfo {
+            claim: claim.to_owned(),
+            cluster_id: cluster.into(),
+            snapshot_unix_ms,
+            ..Default::default()
+        };
+        let all = vec![
+            backup("shop/data", own, 1),
+            backup("shop/data", old, 2),
+            backup("shop/data", other, 3),
+            backup("blog/data", own, 4),
+        ];
+        let (old, other) = (old.to_string(), other.to_string());
+        let chosen = |clusters: &str, ignored: &str| {
+            let class = [(ENABLE, "true"), (CLUSTERS, clusters), (IGNORED, ignored)];
+            let policy = policy(&class).unwrap().unwrap();
+            let chosen = policy.choose(all.clone(), own.as_bytes());
+            chosen.ok().map(|backup| backup.unwrap().snapshot_unix_ms)
+        };
+        assert_eq!(chosen("", "*"), Some(1));
+        assert_eq!(chosen(&old, "*"), Some(2));
+        assert_eq!(chosen(&old, &other), Some(2));
+        assert_eq!(chosen(&other, ""), Some(3));
+        assert_eq!(chosen(&old, ""), None, "an unnamed cluster has newer data");
+    }
+
+    #[test]
+    fn malformed_parameters_are_rejected() {
+        assert!(policy(&[]).unwrap().is_none());
+        policy(&[(ENABLE, "yes")]).unwrap_err();
+        policy(&[(IGNORED, "*")]).unwrap_err();
+        policy(&[(ENABLE, "true"), (CLUSTERS, "*")]).unwrap_err();
+    }
+}
