@@ -4,6 +4,8 @@
 //! - The admin certificate stays in the cluster, and the CLI is of the cluster's own release.
 //! - It never chooses between several installations.
 
+mod restore;
+
 use std::collections::BTreeSet;
 use std::io::{self, IsTerminal as _};
 use std::os::unix::process::CommandExt as _;
@@ -17,7 +19,8 @@ Run an `ashlar` command in the cluster that kubectl is connected to.
 
 Usage: kubectl ashlar [-n NAMESPACE] [--context NAME] [--kubeconfig FILE] COMMAND...
 
-`kubectl ashlar help` lists the commands. They run in a pod, so pass files as - on standard input.";
+`kubectl ashlar help` lists the commands. They run in a pod, so pass files as - on standard input.
+`kubectl ashlar restore --help` describes the restore of claims from their backups.";
 
 /// Options that kubectl gets, each with a value.
 const KUBECTL_OPTIONS: [&str; 4] = ["-n", "--namespace", "--context", "--kubeconfig"];
@@ -79,6 +82,8 @@ impl Arguments {
             ["metadata", "backup", file] if *file != "-" => Err(format!(
                 "the file would stay in the pod; run `kubectl ashlar metadata backup - >{file}`"
             )),
+            ["restore", ..] => Err("put the options after `restore`".to_owned()),
+            ["backup", "claims" | "init", ..] => Ok(("metadata", "metadata-raft")),
             ["backup", ..]
             | ["snapshot", "revert", ..]
             | ["volume", "import" | "export" | "keys", ..] => Ok(("backup", "toolbox")),
@@ -135,7 +140,8 @@ fn choose<'a>(pods: &'a Value, component: &str) -> Result<(&'a str, &'a str), St
     }
 }
 
-/// Replaces this process with `kubectl exec`, unless it prints the help. An error has its exit code.
+/// Replaces this process with `kubectl exec`, except for the help and `restore`. An error has its
+/// exit code.
 fn run() -> Result<(), (u8, String)> {
     let usage = |message: String| (2, message);
     let words: Result<Vec<_>, _> = std::env::args_os()
@@ -150,6 +156,9 @@ fn run() -> Result<(), (u8, String)> {
         .all(|word| word == "-h" || word == "--help")
     {
         return terminal::print(HELP).map_err(|error| (1, error.to_string()));
+    }
+    if arguments.ashlar[0] == "restore" {
+        return restore::run(&arguments);
     }
     let (component, container) = arguments.target().map_err(usage)?;
     let pods = arguments.pods(component).map_err(|message| (1, message))?;
@@ -216,6 +225,7 @@ mod tests {
             ("volume show backup", Some("metadata")),
             ("metadata backup -", Some("metadata")),
             ("-o json backup list", Some("backup")),
+            ("backup claims", Some("metadata")),
             ("snapshot revert monday", Some("backup")),
             ("metadata backup file", None),
             ("dashboard", None),

@@ -2,6 +2,7 @@
 
 mod backups;
 mod claims;
+mod cluster_restore;
 mod controller;
 pub mod node;
 mod pod_failover;

@@ -1,0 +1,188 @@
+//! The choice of each claim's backup, which keeps a group at one instant (P6).
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use ashlar_proto::backup_request::MARKER;
+use ashlar_proto::labels::CLAIM_VOLUME_MODE;
+use serde::Deserialize;
+
+use super::format_time;
+
+/// The output of `ashlar backup claims`.
+#[derive(Deserialize)]
+pub struct History {
+    pub backups: Vec<Backup>,
+    pub unreadable: Vec<String>,
+}
+
+#[derive(Deserialize, Clone, Default, Debug)]
+pub struct Backup {
+    pub id: String,
+    pub claim: String,
+    pub cluster_id: String,
+    pub snapshot_unix_ms: u64,
+    pub size_bytes: u64,
+    pub data_bytes: Option<u64>,
+    pub schedule: String,
+    pub group_complete: bool,
+    pub encrypted: bool,
+    pub pool: String,
+    pub labels: HashMap<String, String>,
+}
+
+/// The chosen backups and the remarks on them, by claim.
+#[derive(Default)]
+pub struct Choice<'a> {
+    pub backups: BTreeMap<&'a str, &'a Backup>,
+    pub notes: BTreeMap<&'a str, String>,
+    pub problems: Vec<String>,
+}
+
+/// The backups of snapshots that were taken together, by claim.
+type Instant<'a> = BTreeMap<&'a str, &'a Backup>;
+
+/// Chooses among backups of one cluster.
+pub fn choose<'a>(backups: &[&'a Backup], ignore_groups: bool) -> Choice<'a> {
+    let mut by_time = BTreeMap::<_, Instant<'a>>::new();
+    for &backup in backups {
+        let key = (backup.snapshot_unix_ms, &backup.schedule);
+        let instant = by_time.entry(key).or_default();
+        instant.insert(&backup.claim, backup);
+    }
+    let instants: Vec<_> = by_time.into_values().rev().collect();
+    let mut choice = Choice::default();
+    for (at, instant) in instants.iter().enumerate() {
+        let mut members = instant.clone();
+        members.retain(|claim, _| !choice.backups.contains_key(claim));
+        if ignore_groups || members.is_empty() {
+            choice.backups.extend(members);
+        } else {
+            choice.settle(members, &instants[at + 1..]);
+        }
+    }
+    choice.check_schedules(ignore_groups);
+    choice
+}
+
+impl<'a> Choice<'a> {
+    /// Takes the latest backups of `members`, unless their group lacks one. Then it leaves them for
+    /// one of the `older` instants, newest first, that has the whole group.
+    fn settle(&mut self, members: Instant<'a>, older: &[Instant<'a>]) {
+        let Some(&newest) = members.values().next() else {
+            return;
+        };
+        let (mut missing, mut left) = (BTreeSet::new(), BTreeSet::new());
+        let is_shared = |i: &&Instant<'a>| members.keys().any(|claim| i.contains_key(claim));
+        for (&claim, backup) in older.iter().filter(is_shared).flatten() {
+            if members.contains_key(claim) || self.backups.contains_key(claim) {
+                continue;
+            }
+            match newest.group_complete && newest.schedule == backup.schedule {
+                true => left.insert(claim),
+                false => missing.insert(claim),
+            };
+        }
+        missing.retain(|claim| !left.contains(claim));
+        let time = format_time(newest.snapshot_unix_ms);
+        let names = |claims: Vec<&str>| claims.join(", ");
+        let lacking = names(missing.iter().copied().collect());
+        let is_whole = |instant: &Instant<'a>| {
+            let mut group = members.keys().chain(&missing);
+            group.all(|claim| instant.contains_key(claim))
+        };
+        if !missing.is_empty() && older.iter().any(is_whole) {
+            for &claim in members.keys() {
+                let note = format!("has a backup of {time}, but its group lacks {lacking} then");
+                self.notes.entry(claim).or_insert(note);
+            }
+            return;
+        }
+        if !missing.is_empty() {
+            self.problems.push(format!(
+                "no instant has backups of both {} and {lacking}, which were backed up together; \
+                 pass an earlier --at, --exclude some, or pass --ignore-groups",
+                names(members.keys().copied().collect())
+            ));
+        }
+        self.backups.extend(members);
+    }
+
+    /// Reports the claims that are behind others of their schedule. Retention may have deleted
+    /// every instant that they shared.
+    fn check_schedules(&mut self, ignore_groups: bool) {
+        let mut scheduled: Vec<_> = self.backups.values().copied().collect();
+        scheduled.retain(|backup| !["", MARKER].contains(&backup.schedule.as_str()));
+        scheduled.sort_by_key(|backup| backup.snapshot_unix_ms);
+        let newest: BTreeMap<_, _> = scheduled.iter().map(|b| (&b.schedule, *b)).collect();
+        let may_refuse = !ignore_groups && self.problems.is_empty();
+        for backup in &scheduled {
+            let newest = newest[&backup.schedule];
+            if newest.snapshot_unix_ms == backup.snapshot_unix_ms {
+                continue;
+            }
+            let time = format_time(newest.snapshot_unix_ms);
+            let note = format!("is not in its schedule's backup of {time}");
+            // Releases that record no modes do not record whether a run was complete either.
+            let is_cut_off =
+                !newest.group_complete && newest.labels.contains_key(CLAIM_VOLUME_MODE);
+            if is_cut_off && may_refuse {
+                let hint = "which is incomplete; --exclude it, or pass --ignore-groups";
+                self.problems
+                    .push(format!("{} {note}, {hint}", backup.claim));
+            } else {
+                self.notes
+                    .insert(&backup.claim, note + ", so it may be obsolete");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each instant has its claims as letters, its schedule, and whether it is known to be complete.
+    fn chosen(instants: &[(&str, &str, bool)], ignore_groups: bool) -> (Vec<u64>, usize) {
+        let mut all = Vec::new();
+        for (time, (claims, schedule, group_complete)) in (1..).zip(instants) {
+            all.extend(claims.chars().map(|claim| Backup {
+                claim: claim.to_string(),
+                snapshot_unix_ms: time,
+                schedule: (*schedule).to_owned(),
+                group_complete: *group_complete,
+                labels: [(CLAIM_VOLUME_MODE.to_owned(), "Block".to_owned())].into(),
+                ..Backup::default()
+            }));
+        }
+        let choice = choose(&Vec::from_iter(&all), ignore_groups);
+        let times = choice.backups.values().map(|b| b.snapshot_unix_ms);
+        (times.collect(), choice.problems.len())
+    }
+
+    #[test]
+    fn a_group_stays_at_one_instant() {
+        let whole = ("ab", "nightly", true);
+        let cut_off = ("a", "nightly", false);
+        let other = ("c", "hourly", true);
+        let failing = [whole, whole, cut_off, cut_off, other];
+        assert_eq!(chosen(&failing, false), (vec![2, 2, 5], 0));
+        assert_eq!(chosen(&failing, true), (vec![4, 2, 5], 0));
+        let manual = [whole, ("a", "VolumeSnapshot", false), ("b", "", true)];
+        assert_eq!(chosen(&manual, false), (vec![1, 1], 0));
+    }
+
+    #[test]
+    fn a_deleted_claim_does_not_hold_its_group_back() {
+        let instants = [("ab", "nightly", true), ("a", "nightly", true)];
+        assert_eq!(chosen(&instants, false), (vec![2, 1], 0));
+    }
+
+    #[test]
+    fn a_group_without_a_common_instant_is_a_problem() {
+        let instants = [("ab", "nightly", true), ("ac", "nightly", false)];
+        assert_eq!(chosen(&instants, false).1, 1);
+        let expired = [("b", "nightly", false), ("a", "nightly", false)];
+        assert_eq!(chosen(&expired, false).1, 1);
+        assert_eq!(chosen(&expired, true), (vec![2, 1], 0));
+    }
+}

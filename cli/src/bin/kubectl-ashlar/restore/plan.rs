@@ -1,0 +1,427 @@
+//! The plan of a restore: the claims to create, their classes and modes, and the space they need.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use ashlar_platform::input::size;
+use ashlar_proto::class_schedule::BACKUP_LABEL;
+use ashlar_proto::labels;
+use comfy_table::{Table, presets};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::backups::{self, Backup, History};
+use super::cluster::{Cluster, full_name, name, text};
+use super::{CONFLICT, NOT_FOUND, Options, Result, USAGE, format_time, is_named};
+
+/// On a claim until its restore has ended: the backup's id.
+pub const BACKUP_ANNOTATION: &str = "ashlar.io/restore-backup";
+/// Likewise: the time of the newest backup that the restore considered, in milliseconds.
+pub const UNTIL_ANNOTATION: &str = "ashlar.io/restore-until";
+/// Backup ids on one command line.
+const MEASURED_MAX: usize = 100;
+
+#[derive(Default)]
+pub struct Plan {
+    pub items: Vec<Item>,
+    /// See [`UNTIL_ANNOTATION`].
+    pub until_unix_ms: u64,
+    /// The driver's StorageClasses.
+    pub classes: Vec<Value>,
+    /// Reasons not to start.
+    pub problems: Vec<String>,
+    notes: Vec<String>,
+}
+
+/// A claim to restore.
+pub struct Item {
+    /// `NAMESPACE/NAME`.
+    pub target: String,
+    pub backup: Backup,
+    /// An earlier run has created the claim.
+    pub is_resumed: bool,
+    pub class: String,
+    pub attributes_class: Option<String>,
+    pub access_modes: Vec<String>,
+    pub volume_mode: String,
+}
+
+#[derive(Deserialize)]
+struct Pool {
+    name: String,
+    replicas: u64,
+    overprovision_percent: u64,
+    capacity_bytes: u64,
+    used_bytes: u64,
+    provisioned_bytes: u64,
+}
+
+fn mapped<'a>(map: &'a [(String, String)], old: &'a str) -> &'a str {
+    let pair = map.iter().find(|(from, _)| from == old);
+    pair.map_or(old, |(_, to)| to)
+}
+
+fn target(options: &Options, claim: &str) -> String {
+    let (namespace, name) = claim.split_once('/').unwrap_or_default();
+    format!("{}/{name}", mapped(&options.map_namespace, namespace))
+}
+
+fn annotation<'a>(claim: &'a Value, key: &str) -> Option<&'a str> {
+    claim["metadata"]["annotations"][key].as_str()
+}
+
+/// The backups of the claims that the options select.
+fn select<'a>(options: &Options, all: &'a [Backup]) -> Result<Vec<&'a Backup>> {
+    let namespaces = options.map_namespace.iter().map(|(old, _)| old);
+    let named = [&options.names, &options.exclude, &options.block];
+    for name in named.into_iter().flatten().chain(namespaces) {
+        if !all.iter().any(|backup| is_named(&backup.claim, name)) {
+            let message = format!("{name} has no backups; see `kubectl ashlar backup claims`");
+            return Err((NOT_FOUND, message));
+        }
+    }
+    let is_selected = |backup: &&Backup| {
+        let is_in = |names: &[String]| names.iter().any(|name| is_named(&backup.claim, name));
+        (options.names.is_empty() || is_in(&options.names))
+            && !is_in(&options.exclude)
+            && options.selector.iter().all(|s| s.matches(&backup.labels))
+    };
+    Ok(all.iter().filter(is_selected).collect())
+}
+
+/// The cluster of some backups, if they have only one.
+fn only_cluster<'a>(backups: impl Iterator<Item = &'a Backup>) -> Result<Option<String>> {
+    let mut newest = BTreeMap::<&str, u64>::new();
+    for backup in backups {
+        let time = newest.entry(&backup.cluster_id).or_default();
+        *time = backup.snapshot_unix_ms.max(*time);
+    }
+    if newest.len() <= 1 {
+        return Ok(newest.into_keys().next().map(str::to_owned));
+    }
+    let line = |(id, time)| format!("\n  {id}  last backup {}", format_time(time));
+    let lines: String = newest.into_iter().map(line).collect();
+    let message = "several clusters have backed up these claims; select one with --cluster:";
+    Err((USAGE, format!("{message}{lines}")))
+}
+
+impl Plan {
+    pub fn new(cluster: &Cluster<'_>, options: &Options) -> Result<Self> {
+        let history: History = cluster.ashlar(&["backup", "claims"])?;
+        if !history.unreadable.is_empty() && !options.ignore_unreadable {
+            let errors = history.unreadable.join("; ");
+            let hint = "repair or delete them, or pass --ignore-unreadable";
+            let message = format!("unreadable backups may be the latest: {errors}; {hint}");
+            return Err((CONFLICT, message));
+        }
+        let mut plan = Self {
+            classes: cluster.list(&["storageclasses"])?,
+            ..Self::default()
+        };
+        (plan.classes).retain(|class| text(&class["provisioner"]) == options.driver);
+        let claims = cluster.list(&["persistentvolumeclaims"])?.into_iter();
+        let claims = claims.map(|claim| (full_name(&claim), claim)).collect();
+        plan.add_items(options, select(options, &history.backups)?, &claims)?;
+        if !plan.items.is_empty() {
+            plan.check_kubernetes(cluster);
+            plan.measure(cluster)?;
+            plan.check_space(options, &cluster.ashlar::<Vec<Pool>>(&["pool", "list"])?);
+        }
+        Ok(plan)
+    }
+
+    /// Chooses the backups of the claims that are missing or unfinished.
+    fn add_items(
+        &mut self,
+        options: &Options,
+        mut backups: Vec<&Backup>,
+        claims: &BTreeMap<String, Value>,
+    ) -> Result<()> {
+        let existing = |backup: &Backup| claims.get(&target(options, &backup.claim));
+        let begun = |backup: &Backup| annotation(existing(backup)?, BACKUP_ANNOTATION);
+        let is_foreign = |backup: &Backup| existing(backup).is_some() && begun(backup).is_none();
+        let kept = backups.iter().filter(|backup| is_foreign(backup));
+        let kept: BTreeSet<_> = kept.map(|backup| target(options, &backup.claim)).collect();
+        for claim in &kept {
+            self.notes
+                .push(format!("{claim} exists, and is left alone"));
+        }
+        backups.retain(|backup| !is_foreign(backup));
+        let wanted: BTreeSet<_> = backups.iter().map(|b| b.claim.as_str()).collect();
+
+        // P7: a resumed restore sees the backups that its first run saw.
+        let mut resumed = backups.clone();
+        resumed.retain(|backup| begun(backup) == Some(backup.id.as_str()));
+        let until = |b: &&Backup| annotation(existing(b)?, UNTIL_ANNOTATION)?.parse().ok();
+        let until: Option<u64> = options.at.or(resumed.iter().filter_map(until).max());
+        backups.retain(|backup| until.is_none_or(|until| backup.snapshot_unix_ms <= until));
+        let source = match options.cluster {
+            Some(id) => Some(id.to_string()),
+            None if resumed.is_empty() => only_cluster(backups.iter().copied())?,
+            None => only_cluster(resumed.iter().copied())?,
+        };
+        backups.retain(|backup| Some(&backup.cluster_id) == source.as_ref());
+        if backups.is_empty() && (kept.is_empty() || !wanted.is_empty()) {
+            let message = "no backup matches; see `kubectl ashlar backup claims`";
+            return Err((NOT_FOUND, message.to_owned()));
+        }
+        let times = backups.iter().map(|backup| backup.snapshot_unix_ms);
+        self.until_unix_ms = times.max().unwrap_or_default();
+
+        let choice = backups::choose(&backups, options.ignore_groups);
+        self.problems.extend(choice.problems);
+        for claim in wanted.iter().filter(|c| !choice.backups.contains_key(*c)) {
+            let note =
+                format!("{claim} is not restored: it has no backup of that cluster and time");
+            self.notes.push(note);
+        }
+        let notes = choice.notes.iter();
+        (self.notes).extend(notes.map(|(claim, note)| format!("{claim} {note}")));
+        let mut targets = BTreeSet::new();
+        for backup in choice.backups.into_values() {
+            let item = self.item(options, backup, existing(backup));
+            if let Some(other) = begun(backup).filter(|id| *id != backup.id) {
+                self.problems.push(format!(
+                    "{} is from an unfinished restore of backup {other}; repeat the options of \
+                     that restore, delete the claim, or --exclude it",
+                    item.target
+                ));
+            }
+            if !targets.insert(item.target.clone()) {
+                let problem = format!("several claims are mapped to {}", item.target);
+                self.problems.push(problem);
+            }
+            self.items.push(item);
+        }
+        Ok(())
+    }
+
+    fn item(&mut self, options: &Options, backup: &Backup, existing: Option<&Value>) -> Item {
+        let (claim, label) = (&backup.claim, |key: &str| backup.labels.get(key).cloned());
+        let is_share = label("csi.ashlar.io/shareServer").is_some();
+        let class = match existing {
+            Some(existing) => Ok(text(&existing["spec"]["storageClassName"]).to_owned()),
+            None => self.class(options, backup),
+        };
+        let class = class.unwrap_or_else(|problem| {
+            self.problems.push(format!("{claim}: {problem}"));
+            "?".to_owned()
+        });
+        let access_modes = label(labels::CLAIM_ACCESS_MODES).unwrap_or_else(|| {
+            let mode = if is_share { "Many" } else { "Once" };
+            format!("ReadWrite{mode}")
+        });
+        let volume_mode = label(labels::CLAIM_VOLUME_MODE).unwrap_or_else(|| {
+            if !is_share && options.block.iter().any(|name| is_named(claim, name)) {
+                return "Block".to_owned();
+            }
+            let note = format!("{claim} has no recorded volume mode; pass --block if it was Block");
+            self.notes.extend((!is_share).then_some(note));
+            "Filesystem".to_owned()
+        });
+        Item {
+            target: target(options, claim),
+            backup: backup.clone(),
+            is_resumed: existing.is_some(),
+            class,
+            attributes_class: label(labels::CLAIM_ATTRIBUTES_CLASS),
+            access_modes: access_modes.split('+').map(str::to_owned).collect(),
+            volume_mode,
+        }
+    }
+
+    /// The recorded class, or else the one that fits the backup's labels best.
+    fn class(&mut self, options: &Options, backup: &Backup) -> std::result::Result<String, String> {
+        let fits =
+            |class: &&Value| (class["parameters"]["encryption"] == "luks2") == backup.encrypted;
+        let encryption = if backup.encrypted { "with" } else { "without" };
+        let recorded = backup.labels.get(labels::CLAIM_CLASS);
+        let (named, option) = match recorded {
+            Some(old) => (Some(mapped(&options.map_class, old)), "--map-class"),
+            None => (options.class.as_deref(), "--class"),
+        };
+        let mut fitting = self.classes.iter().filter(fits);
+        if let Some(named) = named {
+            let found = fitting.find(|class| name(class) == named);
+            return found.map(|_| named.to_owned()).ok_or_else(|| {
+                format!(
+                    "{} has no StorageClass {named} {encryption} encryption; create it, or name \
+                     another with {option}",
+                    options.driver
+                )
+            });
+        }
+        let schedule = backup.labels.get(BACKUP_LABEL);
+        let cron = schedule.and_then(|schedule| schedule.split(';').next());
+        let score = |class: &Value| {
+            let parameters = &class["parameters"];
+            let default = annotation(class, "storageclass.kubernetes.io/is-default-class");
+            (
+                parameters["backupSchedule"].as_str().map(str::trim) == cron,
+                (parameters["pool"].as_str()).is_none_or(|pool| pool == backup.pool),
+                default == Some("true"),
+            )
+        };
+        let best = fitting.clone().map(score).max();
+        let best: Vec<_> = fitting.filter(|c| Some(score(c)) == best).collect();
+        let [class] = best[..] else {
+            return Err(format!(
+                "the backup records no StorageClass; name one {encryption} encryption with --class"
+            ));
+        };
+        let note = format!("{} has no recorded class; --class overrides", backup.claim);
+        self.notes.push(note);
+        Ok(name(class).to_owned())
+    }
+
+    fn check_kubernetes(&mut self, cluster: &Cluster<'_>) {
+        if let Err((_, why)) = cluster.list(&["volumesnapshotcontents.snapshot.storage.k8s.io"]) {
+            let hint = "install the snapshot controller, and set the chart's snapshots.enabled";
+            self.problems.push(format!("{why}; {hint}"));
+        }
+        if self.items.iter().all(|i| i.attributes_class.is_none()) {
+            return;
+        }
+        // Kubernetes before 1.34 lacks the kind.
+        let known = cluster.list(&["volumeattributesclasses"]);
+        let known = known.unwrap_or_default();
+        for item in &mut self.items {
+            let is_missing = |class: &mut String| !known.iter().any(|c| name(c) == class.as_str());
+            if let Some(class) = item.attributes_class.take_if(is_missing) {
+                let note = format!("{} loses its VolumeAttributesClass {class}", item.target);
+                self.notes.push(note + ", which does not exist");
+            }
+        }
+    }
+
+    fn measure(&mut self, cluster: &Cluster<'_>) -> Result<()> {
+        for items in self.items.chunks_mut(MEASURED_MAX) {
+            let ids: Vec<_> = items.iter().map(|item| item.backup.id.as_str()).collect();
+            let option = format!("--measure={}", ids.join(","));
+            let measured: History = cluster.ashlar(&["backup", "claims", &option])?;
+            for item in items {
+                let same = measured.backups.iter().find(|b| b.id == item.backup.id);
+                item.backup.data_bytes = same.and_then(|backup| backup.data_bytes);
+            }
+        }
+        Ok(())
+    }
+
+    fn check_space(&mut self, options: &Options, pools: &[Pool]) {
+        // Of all replicas, by pool: the data, and the sizes.
+        let mut needs = vec![(0, 0); pools.len()];
+        for item in self.items.iter().filter(|item| !item.is_resumed) {
+            let Some(class) = self.classes.iter().find(|c| name(c) == item.class) else {
+                continue;
+            };
+            let parameters = &class["parameters"];
+            let at = match parameters["pool"].as_str() {
+                Some(named) => pools.iter().position(|pool| pool.name == named),
+                None => (pools.len() == 1).then_some(0),
+            };
+            let Some(at) = at else {
+                let problem = format!("StorageClass {} names no existing pool", item.class);
+                self.problems.push(format!("{}: {problem}", item.target));
+                continue;
+            };
+            let replicas = text(&parameters["replicas"]).parse();
+            let replicas: u64 = replicas.unwrap_or(pools[at].replicas);
+            needs[at].0 += item.data_bytes() * replicas;
+            needs[at].1 += item.backup.size_bytes * replicas;
+        }
+        for (pool, (data, sizes)) in pools.iter().zip(needs).filter(|(_, need)| need.1 > 0) {
+            let free = pool.capacity_bytes.saturating_sub(pool.used_bytes);
+            let limit = (pool.capacity_bytes / 100).saturating_mul(pool.overprovision_percent);
+            let unpromised = limit.saturating_sub(pool.provisioned_bytes);
+            let [a, b, c, d] = [data, free, sizes, unpromised].map(size::format);
+            let line = format!(
+                "pool {}: the replicas need {a} of {b} free, and provision {c} of {d} allowed",
+                pool.name
+            );
+            if (data > free || sizes > unpromised) && !options.ignore_space {
+                let hint = "add disks, restore fewer claims, or pass --ignore-space";
+                self.problems.push(format!("{line}; {hint}"));
+            } else {
+                self.notes.push(line);
+            }
+        }
+    }
+}
+
+impl Item {
+    pub fn data_bytes(&self) -> u64 {
+        self.backup.data_bytes.unwrap_or(self.backup.size_bytes)
+    }
+}
+
+impl fmt::Display for Plan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut table = Table::new();
+        table.load_style(presets::NOTHING);
+        table.set_header([
+            "CLAIM", "ACTION", "CLASS", "MODES", "SIZE", "DATA", "TAKEN", "BACKUP",
+        ]);
+        for item in &self.items {
+            let action = if item.is_resumed { "resume" } else { "create" };
+            table.add_row([
+                item.target.clone(),
+                action.to_owned(),
+                item.class.clone(),
+                format!("{},{}", item.volume_mode, item.access_modes.join(",")),
+                size::format(item.backup.size_bytes),
+                size::format(item.data_bytes()),
+                format_time(item.backup.snapshot_unix_ms),
+                item.backup.id.clone(),
+            ]);
+        }
+        match self.items.first() {
+            Some(item) => {
+                let source = &item.backup.cluster_id;
+                write!(f, "Backups of cluster {source}:\n{}", table.trim_fmt())?;
+            }
+            None => write!(f, "There is nothing to restore.")?,
+        }
+        self.notes.iter().try_for_each(|note| write!(f, "\n{note}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_backup_without_a_record_gets_the_class_and_modes_that_its_labels_suggest() {
+        let class = |name: &str, parameters| json!({ "metadata": { "name": name }, "parameters": parameters });
+        let mut plan = Plan {
+            classes: vec![
+                class("plain", json!({})),
+                class("nightly", json!({ "backupSchedule": "0 3 * * *" })),
+                class("secret", json!({ "encryption": "luks2" })),
+            ],
+            ..Plan::default()
+        };
+        let options = Options::parse_from(["restore", "--all", "--block=shop/raw"]);
+        let mut restored = |claim: &str, encrypted, (key, value): (&str, &str)| {
+            let backup = Backup {
+                claim: claim.to_owned(),
+                encrypted,
+                labels: [(key.to_owned(), value.to_owned())].into(),
+                ..Backup::default()
+            };
+            let item = plan.item(&options, &backup, None);
+            [item.class, item.volume_mode, item.access_modes.concat()].join(" ")
+        };
+        let scheduled = restored("shop/raw", false, (BACKUP_LABEL, "0 3 * * *;7;shop"));
+        assert_eq!(scheduled, "nightly Block ReadWriteOnce");
+        let share = restored("shop/web", true, ("csi.ashlar.io/shareServer", "auto"));
+        assert_eq!(share, "secret Filesystem ReadWriteMany");
+        let gone = restored("shop/old", false, (labels::CLAIM_CLASS, "gone"));
+        assert_eq!(
+            (&*gone, plan.problems.len()),
+            ("? Filesystem ReadWriteOnce", 1)
+        );
+    }
+}
