@@ -169,6 +169,20 @@ def check_backups() -> None:
     expect("own account", pod(release, "Deployment", "backup")["serviceAccountName"], "ashlar-backup")
 
 
+def check_repository_volume() -> None:
+    common = "backups.enabled=true,backups.repository=file:///mnt/backups/ashlar"
+    for setting, source in (
+        ("backups.nfs.server=nas,backups.nfs.path=/export", {"nfs": {"server": "nas", "path": "/export"}}),
+        ("backups.claimName=nas", {"persistentVolumeClaim": {"claimName": "nas"}}),
+    ):
+        release = render(common, setting)
+        job = json.loads(release["ConfigMap", "ashlar-operator"]["data"]["config.json"])["revertJob"]
+        for spec in pod(release, "Deployment", "backup"), job["spec"]["template"]["spec"]:
+            expect(f"volume with {setting}", {"name": "repository", **source} in spec["volumes"], True)
+            mount = {"name": "repository", "mountPath": "/mnt/backups"}
+            expect(f"mounts with {setting}", all(mount in c["volumeMounts"] for c in spec["containers"]), True)
+
+
 def operator(*settings: str, upgrade: bool = False) -> Object:
     config: Object = json.loads(render(*settings, upgrade=upgrade)["ConfigMap", "ashlar-operator"]["data"]["config.json"])
     return config
@@ -254,7 +268,7 @@ def check_overlay_networks() -> None:
 for check in (
     check_pod_failover, check_shares, check_hooks, check_disks, check_accounts, check_network_policies,
     check_scheduling, check_backups, check_threads, check_memory, check_operator, check_node_flags,
-    check_platforms, check_default_class, check_io_backend, check_overlay_networks,
+    check_platforms, check_default_class, check_io_backend, check_overlay_networks, check_repository_volume,
 ):
     check()
 for problem in problems:

@@ -494,6 +494,14 @@ backups:
   repository: ""
   # Entry of the Secret with that repository's encryption key. Empty for an unencrypted repository.
   repositoryKey: ""
+  # An NFS export to mount at /mnt/backups, for a repository such as `file:///mnt/backups/ashlar`.
+  nfs:
+    # Host name or address of the server. Empty for no export.
+    server: ""
+    # Path of the export, which user 65532 must be able to write.
+    path: ""
+  # A ReadWriteMany claim of other storage to mount there instead, for example with NFS mount options.
+  claimName: ""
   # Further `AWS_*` variables of the S3 client, such as `AWS_VIRTUAL_HOSTED_STYLE_REQUEST: "true"`. They override the Secret.
   storeOptions: {}
   # Time in which schedules read back all their data once, such as `7d`. Empty for 30 days; `0s` checks only that it exists.

@@ -129,6 +129,10 @@ spec:
       {{- include "ashlar.pullSecrets" . | nindent 6 }}
       securityContext:
         fsGroup: 65532
+        {{- if $b.claimName }}
+        # Otherwise each start would visit every file of the repository.
+        fsGroupChangePolicy: OnRootMismatch
+        {{- end }}
       {{- include "ashlar.scheduling" (include "ashlar.operatorPlacement" . | fromYaml) | nindent 6 }}
       containers:
         - name: revert
@@ -146,6 +150,9 @@ spec:
             - name: tmp
               mountPath: /tmp
             {{- include "ashlar.tlsMount" . | nindent 12 }}
+            {{- with include "ashlar.repositoryMount" $b }}
+            {{- . | nindent 12 }}
+            {{- end }}
             {{- if $b.secretName }}
             - name: backups
               mountPath: /etc/ashlar/backup
@@ -156,6 +163,9 @@ spec:
           emptyDir:
             sizeLimit: 64Mi
         {{- include "ashlar.tlsVolume" (list . "admin") | nindent 8 }}
+        {{- with include "ashlar.repositoryVolume" $b }}
+        {{- . | nindent 8 }}
+        {{- end }}
         {{- if $b.secretName }}
         - name: backups
           secret:

@@ -40,6 +40,10 @@ spec:
       {{- include "ashlar.pullSecrets" . | nindent 6 }}
       securityContext:
         fsGroup: 65532
+        {{- if $b.claimName }}
+        # Otherwise each start would visit every file of the repository.
+        fsGroupChangePolicy: OnRootMismatch
+        {{- end }}
       {{- include "ashlar.scheduling" $b | nindent 6 }}
       containers:
         {{- range $container := ternary (list "worker" "toolbox") (list "worker") $toolbox }}
@@ -100,6 +104,9 @@ spec:
             - name: tmp
               mountPath: /tmp
             {{- include "ashlar.tlsMount" $ | replace "name: tls" (printf "name: %s-tls" $container) | nindent 12 }}
+            {{- with include "ashlar.repositoryMount" $b }}
+            {{- . | nindent 12 }}
+            {{- end }}
             {{- if $b.secretName }}
             - name: backups
               mountPath: /etc/ashlar/backup
@@ -113,6 +120,9 @@ spec:
         {{- include "ashlar.tlsVolume" (list . (include "ashlar.backupRole" .)) | replace "- name: tls" "- name: worker-tls" | nindent 8 }}
         {{- if $toolbox }}
         {{- include "ashlar.tlsVolume" (list . "admin") | replace "- name: tls" "- name: toolbox-tls" | nindent 8 }}
+        {{- end }}
+        {{- with include "ashlar.repositoryVolume" $b }}
+        {{- . | nindent 8 }}
         {{- end }}
         {{- if $b.secretName }}
         - name: backups

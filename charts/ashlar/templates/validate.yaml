@@ -45,7 +45,27 @@
 {{- if and .Values.backups.repositoryKey (not (and .Values.backups.repository .Values.backups.secretName)) }}
 {{- fail "backups.repositoryKey needs backups.repository and backups.secretName" }}
 {{- end }}
+{{- with .Values.backups }}
+{{- if ne (empty (.nfs).server) (empty (.nfs).path) }}
+{{- fail "backups.nfs needs both server and path" }}
+{{- end }}
+{{- if and (.nfs).server .claimName }}
+{{- fail "set either backups.nfs or backups.claimName" }}
+{{- end }}
+{{- if include "ashlar.repositoryVolume" . }}
+{{- if not .enabled }}
+{{- fail "backups.nfs and backups.claimName need backups.enabled" }}
+{{- end }}
+{{- $url := .repository | default "" }}
+{{- if and (hasPrefix "file:" $url) (not (hasPrefix "file:///mnt/backups/" (printf "%s/" $url))) }}
+{{- fail "backups.repository is not on the share: use a URL such as file:///mnt/backups/ashlar" }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- range .Values.storageClasses }}
+{{- if and (eq (toString (.parameters).restoreFromBackup) "true") (not $.Values.backups.repository) }}
+{{- fail (printf "the restoreFromBackup of class %s needs backups.repository" .name) }}
+{{- end }}
 {{- if and (.parameters).backupSchedule (not $.Values.backups.repository) }}
 {{- fail (printf "the backupSchedule of class %s needs backups.repository" .name) }}
 {{- end }}
