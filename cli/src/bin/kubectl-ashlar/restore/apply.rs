@@ -1,4 +1,4 @@
-//! The execution of a plan: each claim is provisioned from a temporary VolumeSnapshot of its backup.
+//! The execution of a plan: each claim comes from a temporary VolumeSnapshot of its backup.
 //!
 //! Invariants:
 //! - Claims are only created, never applied, so an existing one is not overwritten (P8).

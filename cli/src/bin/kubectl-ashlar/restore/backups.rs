@@ -141,7 +141,7 @@ impl<'a> Choice<'a> {
 mod tests {
     use super::*;
 
-    /// Each instant has its claims as letters, its schedule, and whether it is known to be complete.
+    /// Each instant has its claims as letters, its schedule, and whether it is complete.
     fn chosen(instants: &[(&str, &str, bool)], ignore_groups: bool) -> (Vec<u64>, usize) {
         let mut all = Vec::new();
         for (time, (claims, schedule, group_complete)) in (1..).zip(instants) {
