@@ -1,5 +1,6 @@
-//! Web dashboard: static assets and a read-only JSON API (docs/operations/dashboard.md). Any member
-//! serves it with data from the leader, and `ashlar dashboard` serves it locally.
+//! Web dashboard: static assets, a read-only JSON API and actions (docs/operations/dashboard.md).
+//! Any member serves it with data from the leader. `ashlar dashboard` serves it locally, and only
+//! it runs actions.
 //!
 //! Invariants:
 //! - The assets are public and contain no cluster data. The API requires a certificate that may
@@ -9,6 +10,8 @@
 //! - Without TLS or a token, the `Host` header must be an IP address or `localhost`. This prevents
 //!   DNS rebinding.
 
+mod actions;
+mod assets;
 pub mod explain;
 pub mod view;
 
@@ -24,7 +27,6 @@ use ashlar_platform::http::{Served, browser};
 use ashlar_platform::identity::{Identity, Tls};
 use ashlar_proto::access::{self, Role};
 use ashlar_proto::rpc::metadata as pb;
-use axum::Router;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::header::{self, HeaderValue};
@@ -33,12 +35,14 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use axum::{Extension, Router};
 use subtle::ConstantTimeEq as _;
+use tokio::net::TcpListener;
+use tonic::transport::server::{Server, TcpIncoming};
 use tonic::{Code, Status};
 
-const PAGE: &str = include_str!("page.html");
-const STYLE: &str = include_str!("style.css");
-const SCRIPT: &str = include_str!("script.js");
+pub use self::actions::Actions;
+
 /// The RPC whose roles may use the API.
 const PROCEDURE: &str = "ashlar.metadata.v1.Metadata/GetView";
 /// Shortest token.
@@ -75,6 +79,7 @@ pub enum Token {
 pub struct Dashboard {
     token: Option<Token>,
     source: Source,
+    actions: Option<Actions>,
 }
 
 /// An error response with a JSON body.
@@ -107,7 +112,11 @@ impl Token {
 impl Dashboard {
     /// Creates a dashboard backed by `source`.
     pub fn new(token: Option<Token>, source: Source) -> Self {
-        Self { token, source }
+        Self {
+            token,
+            source,
+            actions: None,
+        }
     }
 
     /// Serves the dashboard until the result is dropped.
@@ -118,17 +127,37 @@ impl Dashboard {
         browser::serve(listen, tls, self.router()).await
     }
 
+    /// Serves the dashboard without TLS, until the future is dropped. The token of `actions` may
+    /// view the cluster and run actions. The other token stays read-only.
+    ///
+    /// # Errors
+    /// If the listener is not on a loopback address, or fails.
+    pub async fn serve_with_actions(
+        mut self,
+        listener: TcpListener,
+        actions: Actions,
+    ) -> io::Result<()> {
+        if !listener.local_addr()?.ip().is_loopback() {
+            return Err(io::Error::other("actions need a loopback address"));
+        }
+        self.actions = Some(actions);
+        let router = self.router().layer(Extension(Caller {
+            address: None,
+            standing: Standing::Unchecked,
+        }));
+        // The server of `serve` accepts no POST request, which keeps members read-only.
+        let server = Server::builder()
+            .accept_http1(true)
+            .add_routes(router.into());
+        let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
+        let serving = Box::pin(server.serve_with_incoming(incoming));
+        serving.await.map_err(io::Error::other)
+    }
+
     fn router(self) -> Router {
-        let asset = |kind, body: &'static str| get(move || async move { content(kind, body) });
         let not_found = "not found; use / or /api/".to_owned();
-        Router::new()
-            .route("/", asset("text/html; charset=utf-8", PAGE))
-            .route("/index.html", asset("text/html; charset=utf-8", PAGE))
-            .route("/style.css", asset("text/css; charset=utf-8", STYLE))
-            .route(
-                "/script.js",
-                asset("text/javascript; charset=utf-8", SCRIPT),
-            )
+        assets::router()
+            .merge(actions::router())
             .route("/api/", get(Self::api))
             .route("/api/{*view}", get(Self::api))
             .fallback(ApiError(StatusCode::NOT_FOUND, not_found))
@@ -157,6 +186,9 @@ impl Dashboard {
             address: None,
             standing: Standing::Refused("unknown caller".into()),
         });
+        if self.actions.as_ref().is_some_and(|a| a.accepts(request)) {
+            return Ok(token_identity(caller));
+        }
         let presented = bearer_token(&request.headers);
         if let (Some(token), Some(presented)) = (&self.token, presented) {
             let expected = token.read().map_err(|error| {
@@ -237,6 +269,7 @@ impl From<Status> for ApiError {
         let code = match status.code() {
             Code::InvalidArgument => StatusCode::BAD_REQUEST,
             Code::NotFound => StatusCode::NOT_FOUND,
+            Code::FailedPrecondition => StatusCode::CONFLICT,
             Code::Unauthenticated => StatusCode::UNAUTHORIZED,
             Code::PermissionDenied => StatusCode::FORBIDDEN,
             Code::Unavailable | Code::DeadlineExceeded => StatusCode::SERVICE_UNAVAILABLE,

@@ -7,6 +7,7 @@ use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use tower::ServiceExt as _;
 
+use super::assets::{MODULES, PAGE};
 use super::*;
 
 const TOKEN: &str = "0123456789abcdef";
@@ -147,7 +148,7 @@ async fn without_tls_and_token_only_addresses_are_served() {
 #[tokio::test]
 async fn the_page_is_for_everybody_and_loads_nothing_from_elsewhere() {
     let (dashboard, asked) = dashboard(None);
-    for path in ["/", "/style.css", "/script.js"] {
+    for path in ["/", "/style.css", "/script.js", "/runbooks/README.md"] {
         let mut request = api_request(stranger(), &[]);
         *request.uri_mut() = path.parse().unwrap();
         let answer = send(&dashboard, request).await;
@@ -180,6 +181,8 @@ async fn the_page_is_for_everybody_and_loads_nothing_from_elsewhere() {
         "document.write",
         "eval(",
     ] {
-        assert!(!SCRIPT.contains(forbidden), "the script has {forbidden}");
+        for (name, script) in MODULES {
+            assert!(!script.contains(forbidden), "{name}.js has {forbidden}");
+        }
     }
 }
