@@ -1,7 +1,7 @@
 #!/bin/sh
 # shellcheck disable=SC2086 # lists of package names are split on purpose
 # Installs the Debian packages that the tests and the demonstration use. Quick when they are present.
-# Without arguments it also fetches Linux 6.12 for the node tests (install-kernel.sh).
+# Without arguments it also fetches Linux 6.12 for the node tests (install-kernel.sh), and Playwright.
 # Usage: .ci/install-tools.sh [demo|test|images|kubernetes|lint]
 #   demo: only what `make bench` needs; test: what `make test` needs; images: only what `.ci/images.sh` needs
 #   kubernetes: what `make kubernetes` and `make conformance` need; lint: what `make check` needs
@@ -59,8 +59,9 @@ for package in $packages; do
 done
 # The kernel is no installed package, and needs some of them.
 finish() {
-    [ "$packages" != "$all" ] || exec "$(dirname "$0")/install-kernel.sh"
-    exit 0
+    [ "$packages" = "$all" ] || exit 0
+    "$(dirname "$0")/install-dev-tools.sh" browser
+    exec "$(dirname "$0")/install-kernel.sh"
 }
 [ -n "$missing" ] || finish
 

@@ -158,6 +158,26 @@ fn every_file_of_tests_is_compiled() {
     assert_none(broken);
 }
 
+/// The dashboard's binary has only the files that `assets.rs` names.
+#[test]
+fn the_dashboard_has_every_module_and_runbook() {
+    let list = "metadata-raft/src/dashboard/assets.rs";
+    let listed = std::fs::read_to_string(root().join(list)).unwrap();
+    let mut broken = Vec::new();
+    for (directory, ending) in [
+        ("metadata-raft/src/dashboard/web/", ".js"),
+        ("docs/runbooks/", ".md"),
+    ] {
+        for file in all_that_end_with(ending, 10) {
+            let name = file.name.trim_end_matches(ending).strip_prefix(directory);
+            if name.is_some_and(|name| !listed.contains(&format!("{name:?},"))) {
+                broken.push(format!("{}: add it to {list}", file.name));
+            }
+        }
+    }
+    assert_none(broken);
+}
+
 /// What links call a heading, as GitHub makes it.
 fn anchor(heading: &str) -> String {
     let text = heading.trim_start_matches('#').trim().to_lowercase();
