@@ -1,14 +1,15 @@
-//! Progress bars (on standard error, and only when it is a terminal), and waiting with one until all replicas of a volume are
-//! in sync.
+//! Progress bars on standard error, for a terminal or the dashboard, and waiting with one until all
+//! replicas of a volume are in sync.
 
 use std::collections::BTreeMap;
+use std::io::{self, Write as _};
 use std::time::{Duration, Instant};
 
 use ashlar_platform::input::duration;
 use ashlar_proto::ids::CHUNK_SIZE;
 use ashlar_proto::rpc::daemon as daemon_pb;
 use ashlar_proto::rpc::metadata as pb;
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle, TermLike};
 use tonic::Streaming;
 
 use crate::client::Metadata;
@@ -23,7 +24,11 @@ pub const STEPS: &str = "{prefix} [{bar:30}] {percent:>3}% {msg} ({elapsed})";
 
 /// A bar of this template; `about`: what it is the progress of.
 pub fn bar(about: &str, template: &str) -> ProgressBar {
-    let bar = ProgressBar::with_draw_target(Some(1), ProgressDrawTarget::stderr());
+    let target = match std::env::var_os("ASHLAR_PROGRESS").is_some_and(|mode| mode == "lines") {
+        true => ProgressDrawTarget::term_like_with_hz(Box::new(Lines), 2),
+        false => ProgressDrawTarget::stderr(),
+    };
+    let bar = ProgressBar::with_draw_target(Some(1), target);
     bar.set_style(
         ProgressStyle::with_template(template)
             .unwrap_or_else(|_| ProgressStyle::default_bar())
@@ -31,6 +36,51 @@ pub fn bar(about: &str, template: &str) -> ProgressBar {
     );
     bar.set_prefix(about.to_owned());
     bar
+}
+
+/// Writes each state of a bar as a line `progress: ...`, which the dashboard reads.
+#[derive(Debug)]
+struct Lines;
+
+impl TermLike for Lines {
+    fn width(&self) -> u16 {
+        500
+    }
+
+    fn write_str(&self, text: &str) -> io::Result<()> {
+        match text.trim() {
+            "" => Ok(()),
+            text => io::stderr().write_all(format!("progress: {text}\n").as_bytes()),
+        }
+    }
+
+    fn write_line(&self, text: &str) -> io::Result<()> {
+        self.write_str(text)
+    }
+
+    fn move_cursor_up(&self, _: usize) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn move_cursor_down(&self, _: usize) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn move_cursor_right(&self, _: usize) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn move_cursor_left(&self, _: usize) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn clear_line(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn flush(&self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// How long to wait for replicas.
