@@ -144,7 +144,7 @@ pub struct Space {
     pub trash_bytes: u64,
     /// Replicas that await their deletion, or that the metadata does not know.
     pub leftover_bytes: u64,
-    /// Space that belongs to no replica, such as freed pages that await a checkpoint.
+    /// Space that no replica has yet: mostly that reserved for writes in the WAL.
     pub overhead_bytes: u64,
     /// The volumes that use most, the largest first.
     pub largest: Vec<SpaceUser>,

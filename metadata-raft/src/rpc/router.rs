@@ -184,6 +184,13 @@ async fn retry(cx: &Context, timeout: Duration, origin: &Origin, call: &mut dyn 
                 };
                 let attempt = tokio::time::timeout(timeout, call.forward(leader, metadata));
                 last = match while_leader(id, &mut role, attempt).await {
+                    // A source comes from a broken connection, not from the leader.
+                    Some(Ok(Err(status))) if status.source().is_some() => {
+                        let why = status.message();
+                        Status::unavailable(format!(
+                            "the leader, member {id} at {address}, is unreachable: {why}"
+                        ))
+                    }
                     Some(Ok(Err(status))) if is_retryable(&status) => {
                         Status::unavailable(status.message().to_owned())
                     }
@@ -203,10 +210,9 @@ async fn retry(cx: &Context, timeout: Duration, origin: &Origin, call: &mut dyn 
     }
 }
 
-/// A status with a source comes from a broken connection, not from the leader. UNAUTHENTICATED is
-/// about this member's certificate or the leader's clock, not about the caller.
+/// UNAUTHENTICATED is about this member's certificate or the leader's clock, not about the caller.
 fn is_retryable(status: &Status) -> bool {
-    matches!(status.code(), Code::Unavailable | Code::Unauthenticated) || status.source().is_some()
+    matches!(status.code(), Code::Unavailable | Code::Unauthenticated)
 }
 
 /// The leader's view of the cluster, after a quorum has confirmed its leadership.

@@ -20,7 +20,10 @@ pub async fn show(pool: Option<&str>, context: &mut Context) -> Result<()> {
         ),
         ("Trash", size::format(space.trash_bytes)),
         ("Leftover replicas", size::format(space.leftover_bytes)),
-        ("Overhead", size::format(space.overhead_bytes)),
+        (
+            "Overhead and recent writes",
+            size::format(space.overhead_bytes),
+        ),
         (
             "Used",
             format!("{} of {}", size::format(used), size::format(capacity)),

@@ -18,7 +18,7 @@ export const space = {
       "Deleted volumes that snapshots or clones keep": found.deleted_bytes,
       Trash: found.trash_bytes,
       "Leftover replicas": found.leftover_bytes,
-      Overhead: found.overhead_bytes,
+      "Overhead and recent writes": found.overhead_bytes,
     });
     let start = 0;
     const bars = parts.map(([, size], at) => {
