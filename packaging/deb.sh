@@ -35,7 +35,8 @@ Section: admin
 Priority: optional
 Installed-Size: $(du -sk "$root" | cut -f 1)
 Depends: ${depends#*=}
-Recommends: ca-certificates, kmod
+Recommends: bzip2, ca-certificates, kmod, xz-utils
+Suggests: qemu-utils
 Description: distributed block storage
  Replicated volumes on local disks, with snapshots, clones and backups.
  This package has the daemons, the CLI and the kubectl plugin.

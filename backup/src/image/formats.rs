@@ -1,5 +1,6 @@
 //! Detection of the formats that must not be imported as raw images.
 
+use super::decompress::Decompressor::{self, Gzip, Program, Zstd};
 use super::{Image, failure};
 use crate::failure::{Failure, FailureKind as Kind, Result};
 use crate::repository::manifest::BLOCK_BYTES;
@@ -8,47 +9,75 @@ use crate::repository::writer::Source as _;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Format {
     pub name: &'static str,
-    /// QEMU's driver, for a virtual disk.
-    pub driver: Option<&'static str>,
+    pub handling: Handling,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Handling {
+    /// With this driver of QEMU.
+    Convert(&'static str),
+    Decompress(Decompressor),
+    Refuse,
 }
 
 const fn disk(name: &'static str, driver: &'static str) -> Format {
-    Format {
-        name,
-        driver: Some(driver),
-    }
+    let handling = Handling::Convert(driver);
+    Format { name, handling }
+}
+
+const fn compressed(name: &'static str, decompressor: Decompressor) -> Format {
+    let handling = Handling::Decompress(decompressor);
+    Format { name, handling }
 }
 
 const fn archive(name: &'static str) -> Format {
-    Format { name, driver: None }
+    let handling = Handling::Refuse;
+    Format { name, handling }
 }
 
 /// Offsets and magic numbers. A fixed VHD is a raw image with a footer, and is imported as such.
-const SIGNATURES: [(usize, &[u8], Format); 21] = [
+const SIGNATURES: &[(usize, &[u8], Format)] = &[
     (0, b"QFI\xfb\0\0\0\x01", disk("qcow", "qcow")),
     (0, b"QFI\xfb", disk("qcow2", "qcow2")),
     (0, b"QED\0", disk("QED", "qed")),
     (0, b"KDMV", disk("VMDK", "vmdk")),
     (0, b"COWD", disk("VMDK", "vmdk")),
+    (0, b"# Disk DescriptorFile", disk("VMDK", "vmdk")),
     (0, b"vhdxfile", disk("VHDX", "vhdx")),
     (0, b"conectix", disk("VHD", "vpc")),
     (64, b"\x7f\x10\xda\xbe", disk("VDI", "vdi")),
     (0, b"WithoutFreeSpace", disk("Parallels", "parallels")),
     (0, b"WithouFreSpacExt", disk("Parallels", "parallels")),
-    (0, b"\x1f\x8b\x08", archive("gzip")),
-    (0, b"\xfd7zXZ\0", archive("xz")),
-    (0, b"\x28\xb5\x2f\xfd", archive("zstd")),
-    (4, b"1AY&SY", archive("bzip2")),
+    (0, b"\x1f\x8b\x08", compressed("gzip", Gzip)),
+    (0, b"\xfd7zXZ\0", compressed("xz", Program("xz"))),
+    (0, b"\x28\xb5\x2f\xfd", compressed("zstd", Zstd)),
+    (4, b"1AY&SY", compressed("bzip2", Program("bzip2"))),
+    (4, b"\x17rE8P\x90", compressed("bzip2", Program("bzip2"))),
     (0, b"\x04\x22\x4d\x18", archive("LZ4")),
+    (0, b"\x02\x21\x4c\x18", archive("LZ4")),
+    (0, b"LZIP\x01", archive("lzip")),
+    (0, b"LRZI\0", archive("lrzip")),
+    (0, b"BZ3v1", archive("bzip3")),
+    (0, b"\x1f\x9d\x90", archive("compress")),
+    (0, b"\xff\x06\0\0sNaPpY", archive("Snappy")),
+    (0, b"\xff\x06\0\0S2sTwO", archive("S2")),
+    (0, b"Rar!\x1a\x07", archive("RAR")),
+    (0, b"MSCF\0\0\0\0", archive("CAB")),
+    (0, b"\x3a\xff\x26\xed", archive("Android sparse")),
     (0, b"\x89LZO\0", archive("lzop")),
     (0, b"PK\x03\x04", archive("zip")),
     (0, b"7z\xbc\xaf\x27\x1c", archive("7z")),
     (0, b"VMA\0", archive("VMA")),
     (257, b"ustar", archive("tar or OVA")),
     (0, b"<?xml", archive("XML or OVF")),
+    (0, b"<!DOCTYPE ", archive("HTML")),
+    (0, b"<!doctype ", archive("HTML")),
+    (0, b"<html", archive("HTML")),
 ];
 
-fn detect(start: &[u8]) -> Option<Format> {
+/// The format of an image that begins with `start`; `None` for a raw one.
+pub(super) fn detect(start: &[u8]) -> Option<Format> {
+    let start = &start[..start.len().min(BLOCK_BYTES as usize)];
     let found = SIGNATURES.iter().find(|(offset, magic, _)| {
         start
             .get(*offset..)
@@ -61,11 +90,53 @@ fn detect(start: &[u8]) -> Option<Format> {
     found
         .map(|(.., format)| *format)
         .or(is_descriptor.then_some(disk("VMDK", "vmdk")))
+        .or(is_skippable_frame(start).then_some(compressed("zstd", Zstd)))
+        .or(is_lzma(start).then_some(compressed("LZMA", Program("xz"))))
+        .or(is_zlib(start).then_some(archive("zlib")))
+}
+
+/// `pzstd` starts with one (RFC 8878, section 3.1.2).
+fn is_skippable_frame(start: &[u8]) -> bool {
+    matches!(start, [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..])
+}
+
+/// The format has no magic number: only properties, a dictionary size, a length, and a zero.
+fn is_lzma(start: &[u8]) -> bool {
+    const USUAL_PROPERTIES: u8 = 0x5d;
+    let Some(&[properties, d0, d1, d2, d3, ref length @ .., 0]) = start.first_chunk::<14>() else {
+        return false;
+    };
+    let (dictionary, length) = (
+        u32::from_le_bytes([d0, d1, d2, d3]),
+        u64::from_le_bytes(*length),
+    );
+    let is_round = dictionary >= 4096 && matches!(dictionary >> dictionary.trailing_zeros(), 1 | 3);
+    match length {
+        u64::MAX => properties == USUAL_PROPERTIES || (properties < 225 && is_round),
+        _ => properties == USUAL_PROPERTIES && is_round && (1..1 << 48).contains(&length),
+    }
+}
+
+/// Two bytes are too weak a signature, so the start must also decompress.
+fn is_zlib(start: &[u8]) -> bool {
+    let mut plain = vec![0; 1 << 20];
+    matches!(start, [0x78, 0x01 | 0x5e | 0x9c | 0xda, ..])
+        && flate2::Decompress::new(true)
+            .decompress(start, &mut plain, flate2::FlushDecompress::None)
+            .is_ok()
 }
 
 impl Format {
+    /// QEMU's driver, for a virtual disk.
+    pub fn driver(self) -> Option<&'static str> {
+        match self.handling {
+            Handling::Convert(driver) => Some(driver),
+            Handling::Decompress(_) | Handling::Refuse => None,
+        }
+    }
+
     pub fn refusal(self) -> Failure {
-        let hint = match self.driver {
+        let hint = match self.driver() {
             Some(_) => {
                 "import the file where qemu-img and qemu-nbd are installed, or add --raw to copy it as it is"
             }

@@ -1,4 +1,5 @@
-//! Import and export of raw images: files, block devices and NBD exports.
+//! Import and export of images: files, block devices and NBD exports. An import also reads virtual
+//! disks, compressed files, pipes and URLs.
 //!
 //! Invariants:
 //! - An imported volume is unusable until it is complete, as in a restore. An import never resumes,
@@ -6,21 +7,29 @@
 //! - An export reads a snapshot, so it shows one point in time.
 //! - Holes are not read, and zeros are written only over old data.
 
+mod checksum;
+mod decompress;
+mod download;
 mod export;
 mod formats;
 mod import;
 mod qemu;
 mod raw;
+mod source;
+mod stream;
+mod truncation;
 
 use std::io;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 
+pub use self::checksum::Checksum;
 pub use self::export::{Destination, export, export_backup, export_volume};
-pub use self::import::import;
+pub use self::import::{import, import_from};
 pub use self::qemu::VirtualDisk;
 pub use self::raw::Image;
+pub use self::source::ImportSource;
 use crate::failure::{Failure, FailureKind as Kind, Result};
 use crate::job::restore::{Target, runs};
 use crate::job::write::Source;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use ashlar_backup::image::{self, Destination, Image, VirtualDisk};
+use ashlar_backup::image::{self, Checksum, Destination, Image, ImportSource};
 use ashlar_backup::restore::NewVolume;
 use ashlar_platform::input::labels::Labels;
 use clap::Args;
@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::VolumeView;
 use crate::commands::backup::{Bar, termination};
 use crate::commands::{Context, pool};
-use crate::error::{CliError, Result};
+use crate::error::{CliError, Kind, Result};
 use crate::size;
 
 /// Arguments of `volume import`.
@@ -19,7 +19,9 @@ use crate::size;
 pub struct ImportArgs {
     /// Name the new volume
     name: String,
-    /// Read this file, unmounted device, nbd://HOST[:PORT]/EXPORT or nbd+unix:///EXPORT?socket=PATH
+    /// Read this file, unmounted device, http(s) URL, nbd://HOST[:PORT]/EXPORT or
+    /// nbd+unix:///EXPORT?socket=PATH, or - for standard input. A file may be compressed with gzip,
+    /// zstd, xz, lzma or bzip2
     source: String,
     /// Place the replicas in this pool [default: the only pool]
     #[arg(long)]
@@ -33,13 +35,16 @@ pub struct ImportArgs {
     /// Set labels, separated by commas (repeatable)
     #[arg(long = "label", visible_alias = "labels", value_name = "NAME=VALUE", value_parser = Labels::parse)]
     labels: Vec<Labels>,
-    /// Copy the source as it is, even if it starts like a virtual disk or an archive
+    /// Copy the source as it is, even if it looks like a virtual disk, an archive or a truncated disk
     #[arg(long)]
     raw: bool,
     /// Also read the backing files, data files and extents that the image names. An untrusted image
     /// can name any file or URL
     #[arg(long, conflicts_with = "raw")]
     follow_references: bool,
+    /// Fail unless the source, before decompression, has this checksum: sha256:HEX or sha512:HEX
+    #[arg(long, value_name = "ALGORITHM:HEX")]
+    checksum: Option<Checksum>,
 }
 
 /// Arguments of `volume export`.
@@ -67,14 +72,20 @@ struct ExportedView<'a> {
 
 /// Runs `volume import`.
 pub async fn import(args: &ImportArgs, context: &mut Context) -> Result<()> {
-    let (raw, disk);
-    let source = if args.raw {
-        raw = Image::open(&args.source, false).await?;
-        &raw
-    } else {
-        disk = VirtualDisk::open(&args.source, args.follow_references).await?;
-        disk.image()
-    };
+    let mut source = ImportSource::new(&args.source);
+    source.raw = args.raw;
+    source.follow_references = args.follow_references;
+    source.checksum = args.checksum.clone();
+    // Otherwise the conflict would show only after a download.
+    match context.metadata.volume(&args.name).await {
+        Ok(volume) if volume.name == args.name => {
+            let message = format!("volume {:?} already exists", args.name);
+            return Err(CliError::conflict(message)
+                .hint("choose another name, or delete it if an import left it incomplete"));
+        }
+        Err(error) if error.kind == Kind::Unavailable => return Err(error),
+        _ => {}
+    }
     let pool = match &args.pool {
         Some(pool) => pool.clone(),
         None => pool::only_one(context).await?,
@@ -87,7 +98,7 @@ pub async fn import(args: &ImportArgs, context: &mut Context) -> Result<()> {
         labels: Labels::collect(&args.labels),
     };
     let (cluster, bar) = (context.metadata.for_backup(), Bar::new("import"));
-    let volume = image::import(&cluster, source, &new, &bar, termination()?).await?;
+    let volume = image::import_from(&cluster, &source, &new, &bar, termination()?).await?;
     drop(bar);
     let sentence = format!(
         "imported volume {}: {}",

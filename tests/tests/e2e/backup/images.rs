@@ -1,7 +1,9 @@
-//! Import and export of raw images, as files and over NBD.
+//! Import and export of images: files, NBD, virtual disks, compressed files, pipes and URLs.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use std::fs::{self, File};
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpListener;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::process::Command;
 use std::time::Duration;
@@ -239,13 +241,229 @@ fn virtual_disks_are_converted_or_refused_by_name() {
             "{name}"
         );
     }
-    shell("tar -cf disk.ova stream && bzip2 -k qcow2 && head -c 60 qcow2 >cut");
+    shell("tar -cf disk.ova stream && bzip2 -k disk.ova && head -c 60 qcow2 >cut");
     for (file, format) in [
         ("disk.ova", "OVA"),
-        ("qcow2.bz2", "bzip2"),
+        ("disk.ova.bz2", "OVA"),
         ("cut", "qcow2"),
     ] {
         assert!(exits(&c, 2, &format!("import refused {file}")).contains(format));
     }
     exits(&c, 3, "show refused");
+}
+
+fn small_cluster() -> Cluster {
+    let cluster = Cluster::up(ClusterSpec {
+        members: 1,
+        daemons: 1,
+        ..ClusterSpec::default()
+    });
+    cluster.ok(&["pool", "create", "main", "--replicas", "1"]);
+    cluster
+}
+
+fn shell(cluster: &Cluster, line: &str) {
+    let line = format!("cd {} && {line}", cluster.scratch("").display());
+    run_ok("sh", &["-c", &line]);
+}
+
+/// Writes `in.img`, which has a hole, and data that does not compress up to its end.
+fn noisy_image(cluster: &Cluster) -> Vec<u8> {
+    let mut image = super::repositories::noise(1, 3 << 20);
+    image[1 << 18..5 << 19].fill(0);
+    fs::write(cluster.scratch("in.img"), &image).unwrap();
+    image
+}
+
+/// Checks and deletes the volume `v`.
+#[track_caller]
+fn holds(cluster: &Cluster, expected: &[u8]) {
+    exits(cluster, 0, "export v out.img");
+    assert!(fs::read(cluster.scratch("out.img")).unwrap() == expected);
+    fs::remove_file(cluster.scratch("out.img")).unwrap();
+    exits(cluster, 0, "delete v --yes");
+}
+
+/// Checks that an import fails for this reason, and leaves no volume.
+#[track_caller]
+fn refused(cluster: &Cluster, import: &mut Command, reason: &str) {
+    let output = import.output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success(), "{import:?}");
+    assert!(error.contains(reason), "{import:?}: {error}");
+    assert!(!error.contains("secret"), "{error}");
+    exits(cluster, 3, "show v");
+}
+
+#[test]
+fn a_truncated_virtual_disk_or_part_of_one_is_refused() {
+    if !have(&["qemu-img", "qemu-nbd"]) {
+        return;
+    }
+    let c = small_cluster();
+    let image = noisy_image(&c);
+    shell(&c, "qemu-img convert -f raw -O qcow2 in.img base");
+    // The options, the file to cut, and the bytes at its end that may be unused.
+    for (format, part, slack) in [
+        ("qcow", "disk", 0),
+        ("qcow2", "disk", 0),
+        ("qcow2 -o extended_l2=on", "disk", 0),
+        ("qed", "disk", 0),
+        ("vdi", "disk", 0),
+        ("vpc -o force_size=on", "disk", 512),
+        ("vhdx -o block_size=1M", "disk", 0),
+        ("parallels", "disk", 0),
+        ("vmdk", "disk", 0),
+        ("vmdk -o subformat=streamOptimized", "disk", 1 << 16),
+        ("vmdk -o subformat=monolithicFlat", "disk-flat", 0),
+        ("vmdk -o subformat=twoGbMaxExtentSparse", "disk-s001", 0),
+        ("qcow2 -o data_file=data", "data", 0),
+        ("qcow2 -B base -F qcow2", "base", 0),
+    ] {
+        println!("{format}");
+        let input = match part {
+            "base" => "-f qcow2 base",
+            _ => "-f raw in.img",
+        };
+        shell(&c, &format!("qemu-img convert -O {format} {input} disk"));
+        let import = match part {
+            "disk" => "import v disk",
+            _ => "import v disk --follow-references",
+        };
+        if part == "base" {
+            shell(&c, "qemu-img create -f qcow2 -b base -F qcow2 disk");
+        }
+        exits(&c, 0, import);
+        holds(&c, &image);
+        let file = File::options().write(true).open(c.scratch(part)).unwrap();
+        let length = file.metadata().unwrap().len();
+        for (cut, reason) in [
+            (length - slack - 1, "truncated"),
+            (length / 2 / 512 * 512, "image"),
+            (1024, "image"),
+        ] {
+            file.set_len(cut).unwrap();
+            refused(&c, &mut volume(&c, import), reason);
+        }
+    }
+}
+
+#[test]
+fn compressed_files_and_pipes_are_imported_whole_or_not_at_all() {
+    if !have(&["qemu-img", "qemu-nbd", "gzip", "pzstd", "xz", "bzip2"]) {
+        return;
+    }
+    let c = small_cluster();
+    let mut image = noisy_image(&c);
+    let piped = |line: &str, file: &str| {
+        let mut command = volume(&c, line);
+        command.stdin(File::open(c.scratch(file)).unwrap());
+        command
+    };
+    shell(&c, "qemu-img convert -f raw -O qcow2 in.img in.qcow2");
+    for (compress, reason) in [
+        (
+            "(head -c 5000 in.img | gzip; tail -c +5001 in.img | gzip)",
+            "truncated",
+        ),
+        ("gzip <in.qcow2", "truncated"),
+        ("pzstd -p1 <in.img", "truncated"),
+        ("xz -0 <in.img", "xz"),
+        ("xz -0 -F lzma <in.img", "LZMA"),
+        ("bzip2 <in.img", "bzip2"),
+    ] {
+        shell(&c, &format!("{compress} >packed; head -c -3 packed >cut"));
+        exits(&c, 0, "import v packed");
+        holds(&c, &image);
+        refused(&c, &mut piped("import v - --size 3MiB", "cut"), reason);
+    }
+    let mut without_programs = volume(&c, "import v packed");
+    without_programs.env("PATH", "/nonexistent");
+    refused(&c, &mut without_programs, "`bzip2` is not installed");
+
+    shell(&c, "sha512sum packed >sum");
+    let sum = &fs::read_to_string(c.scratch("sum")).unwrap()[..128];
+    let mut direct = piped(
+        &format!("import v - --size 3MiB --checksum sha512:{sum}"),
+        "packed",
+    );
+    assert!(
+        direct
+            .env("TMPDIR", "/nonexistent")
+            .status()
+            .unwrap()
+            .success()
+    );
+    holds(&c, &image);
+    for source in ["in.img", "in.qcow2", "packed", "- --size 3MiB"] {
+        let line = format!("import v {source} --checksum sha256:{}", &sum[..64]);
+        refused(&c, &mut piped(&line, "in.img"), "checksum mismatch");
+    }
+    refused(
+        &c,
+        &mut volume(&c, "import v in.img --checksum sha256:12"),
+        "64",
+    );
+    refused(&c, &mut piped("import v - --size 2MiB", "in.img"), "larger");
+    refused(&c, &mut volume(&c, "import v -"), "empty");
+
+    // An MBR with a partition from sector 2,048 to one sector beyond the end.
+    image[446..512].fill(0);
+    image[450] = 0x83;
+    image[454..462].copy_from_slice(&[2048_u32.to_le_bytes(), 4097_u32.to_le_bytes()].concat());
+    image[510..512].copy_from_slice(&[0x55, 0xaa]);
+    fs::write(c.scratch("cut"), &image).unwrap();
+    for line in ["import v cut", "import v -", "import v - --size 4MiB"] {
+        refused(&c, &mut piped(line, "cut"), "truncated");
+    }
+    assert!(piped("import v - --raw", "cut").status().unwrap().success());
+    holds(&c, &image);
+}
+
+/// Serves one response per connection, and returns the URL.
+fn http_server(responses: Vec<Vec<u8>>) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}/disk?secret", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        for response in responses {
+            let (mut socket, _) = listener.accept().unwrap();
+            let lines = BufReader::new(&socket).lines().map_while(Result::ok);
+            lines.take_while(|line| !line.is_empty()).for_each(drop);
+            let _ = socket.write_all(&response);
+        }
+    });
+    url
+}
+
+#[test]
+fn a_download_is_imported_whole_or_not_at_all() {
+    let c = small_cluster();
+    let image = noisy_image(&c);
+    let response = |head: &str, body: &[u8]| {
+        let head = format!("HTTP/1.1 {head}\r\nConnection: close\r\n\r\n");
+        [head.as_bytes(), body].concat()
+    };
+    let import = |responses: Vec<Vec<u8>>| {
+        let mut command = volume(&c, &format!("import v {}", http_server(responses)));
+        command.env("NO_PROXY", "127.0.0.1");
+        command
+    };
+    let sized = format!("200 OK\r\nContent-Length: {}", image.len());
+    let redirect = response("302 Found\r\nLocation: /other", &[]);
+    let mut whole = import(vec![redirect, response(&sized, &image)]);
+    assert!(whole.status().unwrap().success());
+    holds(&c, &image);
+    let chunk = [b"200000\r\n", &image[..2 << 20], b"\r\n"].concat();
+    for (response, reason) in [
+        (response(&sized, &image[..2 << 20]), "incomplete"),
+        (
+            response("200 OK\r\nTransfer-Encoding: chunked", &chunk),
+            "incomplete",
+        ),
+        (response("200 OK", &image), "--checksum"),
+        (response("404 Not Found", b"gone"), "404"),
+        (response("200 OK", b"<!DOCTYPE html>Log in"), "HTML"),
+    ] {
+        refused(&c, &mut import(vec![response]), reason);
+    }
 }
