@@ -1,6 +1,6 @@
 # Ashlar's two images. Build one with `--target ashlar` or `--target ashlar-node`.
 #
-#   ashlar        metadata-raft, storage-daemon, the operator and the ashlar command; nothing else on top of the base but certificate authorities
+#   ashlar        metadata-raft, storage-daemon, the operator and the ashlar command; nothing else on top of the base but certificate authorities, xz and bzip2
 #   ashlar-node   nbd-client, csi-driver and the operator's certificate agent, with the programs that they start: mkfs, fsck, mount, cryptsetup, modprobe, NFS servers
 #
 # Arguments:
@@ -31,11 +31,13 @@ COPY LICENSE /out/LICENSE.txt
 FROM ${BINARIES} AS binaries
 
 FROM ${BASE} AS authorities
-RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates xz-utils bzip2
 
 FROM ${BASE} AS ashlar
 # Who may sign for an object storage: without any, backups have no client for S3, not even by http.
 COPY --from=authorities /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
+# `ashlar volume import` starts these. The base has their libraries, which dpkg needs.
+COPY --from=authorities /usr/bin/xz /bin/bzip2 /usr/local/bin/
 COPY --from=binaries /out/metadata-raft /out/storage-daemon /out/ashlar /out/ashlar-operator /out/nbd-client /usr/local/bin/
 COPY --from=binaries /out/*.txt /usr/share/doc/ashlar/
 # Nobody in particular. The storage daemon needs root for block devices, and says so in its pod.
