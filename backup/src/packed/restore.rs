@@ -10,8 +10,9 @@ use crate::job::restore::{Contents, Target, write};
 use crate::repository::manifest::{BLOCK_BYTES, Page};
 use crate::{BackupError, Repository, Result};
 
-/// Bytes that a restore may download per 100 bytes of plaintext.
-const DOWNLOAD_PERCENT: usize = 145;
+/// Bytes that a restore may download per 100 bytes of plaintext. A range of a sparse pack costs a
+/// request for every few blocks, which is slower and dearer than the bytes that it saves.
+const DOWNLOAD_PERCENT: usize = 240;
 const WRITES_IN_FLIGHT: usize = 32;
 
 pub(crate) async fn page(contents: &Contents<'_>, page: Page, target: &dyn Target) -> Result<()> {

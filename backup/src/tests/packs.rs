@@ -74,7 +74,7 @@ async fn scattered_changes_cost_little_to_upload_restore_and_keep() {
     let (storage, reads) = objects.watched();
     let watched = open(storage).await.unwrap();
     assert!(restored(&watched, &last).await.unwrap() == image);
-    assert!(reads.bytes.load(SeqCst) < image.len() * 3 / 2, "{reads:?}");
+    assert!(reads.bytes.load(SeqCst) < image.len() * 5 / 2, "{reads:?}");
     reads.lists.store(0, SeqCst);
     assert!(collect(&watched).await.unwrap().repacked_objects > 0);
     assert_eq!(reads.lists.load(SeqCst), 5);

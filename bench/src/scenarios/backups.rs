@@ -256,14 +256,14 @@ impl Rig {
             &format!("{title}, download"),
             "per byte",
             traffic.downloaded / self.size_bytes as f64,
-            Some(1.5),
+            Some(2.5),
         );
         self.record(
             "restore-requests",
             &format!("{title}, requests"),
             "per GiB",
             self.per_gib(traffic.requests),
-            None,
+            Some(2000.0),
         );
         self.record(
             "restore-time",
