@@ -120,7 +120,9 @@ pub(crate) async fn mark_suspects(
 
 async fn mark_packs(repository: &Repository, report: &Report) -> Result<()> {
     for problem in &report.problems {
-        if let Some((folder, pack)) = PackId::of(&problem.object) {
+        let is_corrupt = matches!(problem.error, BackupError::Damaged { .. });
+        let map = PackId::of_map(&problem.object).filter(|_| is_corrupt);
+        if let Some((folder, pack)) = PackId::of(&problem.object).or(map) {
             folder.mark_suspect(repository, pack).await?;
         }
     }

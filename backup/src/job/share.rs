@@ -8,6 +8,8 @@ pub(crate) struct Share {
     from_ms: u64,
     pub until_ms: u64,
     period_ms: u64,
+    /// Other shares read the rest, so this one may rely on seals (B10).
+    pub is_partial: bool,
 }
 
 impl Share {
@@ -15,6 +17,7 @@ impl Share {
         from_ms: 0,
         until_ms: 1,
         period_ms: 1,
+        is_partial: false,
     };
     pub const NONE: Self = Self {
         until_ms: 0,
@@ -28,6 +31,7 @@ impl Share {
             return Self {
                 from_ms: now_ms,
                 until_ms: now_ms,
+                is_partial: true,
                 ..Self::NONE
             };
         }
@@ -37,6 +41,7 @@ impl Share {
             from_ms,
             until_ms: now_ms.min(from_ms + period_ms.div_ceil(4)),
             period_ms,
+            is_partial: true,
         }
     }
 

@@ -120,6 +120,10 @@ impl<'a> Sweep<'a> {
         self.is_within(self.time)
     }
 
+    pub fn has_ended_early(&self) -> bool {
+        self.found().collected.ended_early
+    }
+
     /// Repacking gets half of the time, which leaves the rest for deletions.
     pub fn may_repack(&self, files: &[ObjectMeta]) -> bool {
         let has_failed = self.found().repack_error.is_some();

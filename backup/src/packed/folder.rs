@@ -110,6 +110,13 @@ impl PackId {
         let (folder, file) = Folder::split(name)?;
         Some((folder, Self(file.split('.').next()?.parse().ok()?)))
     }
+
+    /// The id in the marker of a corrupt map, which breaks its folder's seal (B10). No pack has it.
+    pub fn of_map(name: &str) -> Option<(Folder, Self)> {
+        let (folder, file) = Folder::split(name)?;
+        let id = ContentId::parse(file.strip_suffix(".map")?)?;
+        Some((folder, Self(Uuid::from_bytes(*id.bytes().first_chunk()?))))
+    }
 }
 
 impl PackObject {

@@ -15,6 +15,7 @@ pub(crate) mod map;
 pub(crate) mod pack;
 pub(crate) mod restore;
 mod reuse;
+mod seals;
 mod uploads;
 pub(crate) mod verify;
 pub(crate) mod writer;

@@ -1,8 +1,12 @@
 //! The uploads of a backup, which run while it reads on. Dropping them cancels them.
 
+use std::collections::BTreeMap;
+
 use tokio::task::JoinSet;
 
+use super::folder::Folder;
 use super::pack::Builder;
+use super::seals::Seal;
 use crate::job::write::Counts;
 use crate::repository::blocking;
 use crate::repository::codec::Kind;
@@ -12,9 +16,11 @@ const IN_FLIGHT: usize = 3;
 
 pub(super) struct Uploads<'a> {
     repository: &'a Repository,
-    /// Each returns the size of its object.
-    running: JoinSet<Result<usize>>,
+    /// Each returns the name and size of its object.
+    running: JoinSet<Result<(String, usize)>>,
     pub counts: Counts,
+    /// The finished uploads to each folder; `None` after a patch.
+    pub seals: BTreeMap<Folder, Option<Seal>>,
 }
 
 impl<'a> Uploads<'a> {
@@ -23,11 +29,15 @@ impl<'a> Uploads<'a> {
             repository,
             running: JoinSet::new(),
             counts: Counts::default(),
+            seals: BTreeMap::new(),
         }
     }
 
     pub async fn pack(&mut self, builder: Builder) -> Result<()> {
         self.wait(IN_FLIGHT - 1).await?;
+        if builder.object.is_patch {
+            self.seals.insert(builder.object.folder, None);
+        }
         let (storage, codec) = (
             self.repository.storage.clone(),
             self.repository.codec.clone(),
@@ -37,7 +47,7 @@ impl<'a> Uploads<'a> {
             storage
                 .overwrite(&object.name(), payload)
                 .await
-                .map(|()| object.bytes)
+                .map(|()| (object.name(), object.bytes))
         });
         Ok(())
     }
@@ -51,7 +61,7 @@ impl<'a> Uploads<'a> {
         self.running.spawn(async move {
             let object = codec.encode(Kind::Segment, &name, &text, Compression::Zstd)?;
             let bytes = object.len();
-            storage.put(&name, object).await.map(|()| bytes)
+            storage.put(&name, object).await.map(|()| (name, bytes))
         });
         Ok(())
     }
@@ -61,9 +71,14 @@ impl<'a> Uploads<'a> {
         while self.running.len() > remaining
             && let Some(joined) = self.running.join_next().await
         {
-            let bytes = joined.map_err(|error| BackupError::Worker(error.to_string()))??;
+            let (name, bytes) =
+                joined.map_err(|error| BackupError::Worker(error.to_string()))??;
             self.counts.sent_bytes += bytes as u64;
             self.counts.sent_objects += 1;
+            if let Some((folder, _)) = Folder::split(&name) {
+                let seal = self.seals.entry(folder).or_insert(Some(Seal::default()));
+                *seal = seal.map(|seal| seal.with(&name, bytes as u64));
+            }
         }
         Ok(())
     }

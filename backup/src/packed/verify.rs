@@ -8,6 +8,7 @@ use super::BLOCK;
 use super::fetch::{Fetcher, Loss, PACKS_IN_FLIGHT, Want};
 use super::folder::{Folder, PackId};
 use super::map::{Map, Maps, Needs, add_maps, needs_of};
+use super::seals::{Seals, UNSEALED_FOLDERS_MAX};
 use crate::job::share::Share;
 use crate::job::verify::{Problem, Report};
 use crate::repository::id::ContentId;
@@ -23,6 +24,9 @@ pub(crate) async fn verify(
     let mut folders = Maps::new();
     for manifest in manifests {
         add_maps(&mut folders, manifest)?;
+    }
+    if share.is_partial {
+        report.objects += remove_unchanged(repository, &mut folders, share).await?;
     }
     let bytes = |maps: &BTreeMap<_, usize>| (maps.values().max().unwrap_or(&0) * BLOCK) as u64;
     progress.begin(folders.values().map(bytes).sum());
@@ -77,6 +81,30 @@ pub(crate) async fn verify(
         .bad_backups
         .extend(bad.iter().map(ToString::to_string));
     Ok(())
+}
+
+/// Removes the folders that a seal proves complete, and returns the number of their objects. Seals
+/// cover only a volume's newest backup, so a folder with several maps stays.
+async fn remove_unchanged(
+    repository: &Repository,
+    folders: &mut Maps,
+    share: Share,
+) -> Result<u64> {
+    let mut volumes = BTreeMap::<_, BTreeMap<_, _>>::new();
+    for (folder, maps) in folders.iter().filter(|(_, maps)| maps.len() == 1) {
+        let wanted = volumes.entry(folder.volume).or_default();
+        wanted.extend(maps.keys().map(|id| (*folder, *id)));
+    }
+    volumes.retain(|_, wanted| wanted.len() > UNSEALED_FOLDERS_MAX);
+    let mut objects = 0;
+    for (volume, wanted) in volumes {
+        let seals = Seals::read(repository, &Seals::name_of_volume(volume)).await;
+        for (folder, found) in seals.unchanged(repository, volume, &wanted, share).await? {
+            folders.remove(&folder);
+            objects += found.objects;
+        }
+    }
+    Ok(objects)
 }
 
 /// Calls `done` for each pack, with the bytes that were read of it.

@@ -2,11 +2,12 @@
 //!
 //! Invariants:
 //! - Every block that is taken from the base is in a regular pack, was read back, or was uploaded
-//!   again (B8).
+//!   again (B8). For an unchanged page, a seal can prove that (B10).
 //! - A block that was read from the source is uploaded, or its stored copy is read back (B8).
 //! - A patch has only blocks that are equal to the lost ones, and is uploaded after the source
 //!   has confirmed its reads, because older backups will use it (B7).
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -18,8 +19,10 @@ use super::folder::{Folder, Listing, PackId, PackObject};
 use super::map::{Map, Needs, extent};
 use super::pack::{self, BLOCKS_MAX, Block, Builder};
 use super::reuse::Reusable;
+use super::seals::{Seal, Seals, UNSEALED_FOLDERS_MAX};
 use super::uploads::Uploads;
 use super::{BATCH_BLOCKS, BLOCK, BlockNumber};
+use crate::job::share::Share;
 use crate::job::write::{Counts, Job, is_zeros};
 use crate::repository::blocking;
 use crate::repository::codec::Kind;
@@ -36,25 +39,48 @@ const READS_PER_BATCH: usize = 16;
 
 /// Returns the ids of the maps.
 pub(crate) async fn write(job: &Job<'_>) -> Result<(Vec<ContentId>, Counts)> {
-    let (mut uploads, mut ids) = (Uploads::new(job.repository), Vec::new());
-    for page in 0..job.geometry.pages() {
+    let (repository, volume) = (job.repository, job.plan.origin.volume_id);
+    let writers = (0..job.geometry.pages()).map(|page| {
         let (start, blocks) = extent(job.geometry, page);
-        let folder = Folder {
-            volume: job.plan.origin.volume_id,
-            page,
+        PageWriter {
+            job,
+            folder: Folder { volume, page },
+            start,
+            blocks,
+        }
+    });
+    let mut untouched = BTreeMap::new();
+    for writer in writers.clone() {
+        let base = job.base_page(writer.folder.page);
+        if !base.is_nothing() && writer.segments().next().is_none() {
+            untouched.insert(writer.folder, base);
+        }
+    }
+    let name = Seals::name_of_volume(volume);
+    let old = match untouched.len() > UNSEALED_FOLDERS_MAX {
+        true => Seals::read(repository, &name).await,
+        false => Seals::default(),
+    };
+    let unchanged = old.unchanged(repository, volume, &untouched, Share::NONE);
+    let unchanged = unchanged.await?;
+    let (mut uploads, mut ids, mut seals) = (Uploads::new(repository), Vec::new(), Vec::new());
+    for writer in writers {
+        let (id, seal) = match unchanged.get(&writer.folder) {
+            Some(found) => (job.base_page(writer.folder.page), Some(found.seal)),
+            None => writer.write(&mut uploads).await?,
         };
-        ids.push(
-            PageWriter {
-                job,
-                folder,
-                start,
-                blocks,
-            }
-            .write(&mut uploads)
-            .await?,
-        );
+        ids.push(id);
+        seals.extend(seal.map(|seal| (writer.folder, seal)));
     }
     uploads.wait(0).await?;
+    let with_uploads = |(folder, seal): (Folder, Seal)| match uploads.seals.get(&folder) {
+        Some(uploaded) => uploaded.map(|uploaded| seal.and(uploaded)),
+        None => Some(seal),
+    };
+    let new = Seals(seals.into_iter().filter_map(with_uploads).collect());
+    if new.0.len() > UNSEALED_FOLDERS_MAX && new != old {
+        new.write(repository, &name).await;
+    }
     Ok((ids, uploads.counts))
 }
 
@@ -73,12 +99,13 @@ struct PageWriter<'a> {
 }
 
 impl PageWriter<'_> {
-    async fn write(&self, uploads: &mut Uploads<'_>) -> Result<ContentId> {
+    /// Returns the id of the map, and its seal without the uploads.
+    async fn write(&self, uploads: &mut Uploads<'_>) -> Result<(ContentId, Option<Seal>)> {
         let (repository, folder) = (self.job.repository, self.folder);
         let mut base = self.job.base_page(folder.page);
         let (mut changed, is_exact) = self.changed().await;
         if changed.is_empty() && base.is_nothing() {
-            return Ok(base);
+            return Ok((base, None));
         }
         let mut map = match Map::read(repository, folder, base, self.blocks).await {
             Err(error) if error.is_damage() => {
@@ -97,10 +124,12 @@ impl PageWriter<'_> {
             .map(|o| o.pack)
             .filter(|pack| !reusable.has(*pack))
             .collect();
+        let mut seal = Seal::of_packs(&listing).filter(|_| corrupt.is_empty());
         changed.extend(drop_smallest(&mut kept, PACKS_MAX));
         for (pack, blocks) in kept {
             let listed = listing.pack(pack);
             if listed.regular().is_none() || corrupt.contains(&pack) {
+                seal = None;
                 let lost = self.lost(Want::whole(pack, listed, &blocks)).await?;
                 match self.job.may_patch && !lost.is_empty() {
                     true => self.patch(pack, &lost, uploads).await?,
@@ -114,13 +143,17 @@ impl PageWriter<'_> {
             .await?;
         let text = map.to_bytes();
         if text.is_empty() {
-            return Ok(ContentId::NOTHING);
+            return Ok((ContentId::NOTHING, None));
         }
         let id = repository.codec.id(Kind::Segment, &text);
         if id != base {
             uploads.map(folder.map_name(id), text).await?;
+            return Ok((id, seal));
         }
-        Ok(id)
+        let listed = listing.maps.iter().find(|(listed, _)| *listed == id);
+        let with_map = seal.zip(listed);
+        let seal = with_map.map(|(seal, (_, file))| seal.with(file.location.as_ref(), file.size));
+        Ok((id, seal))
     }
 
     fn segments(&self) -> impl Iterator<Item = u64> {

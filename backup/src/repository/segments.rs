@@ -43,7 +43,10 @@ impl SegmentSet {
 
     /// Those in a range.
     pub fn within(&self, range: std::ops::Range<u64>) -> impl Iterator<Item = u64> + '_ {
-        range.filter(|s| self.contains(*s))
+        let words = range.start / 64..range.end.div_ceil(64).min(self.words.len() as u64);
+        let used = words.filter(|word| self.words[*word as usize] != 0);
+        used.flat_map(|word| word * 64..(word + 1) * 64)
+            .filter(move |s| range.contains(s) && self.contains(*s))
     }
 
     /// Bytes of the volume in them.
@@ -71,6 +74,7 @@ mod tests {
         set.add(u64::MAX, 1);
         let found: Vec<u64> = set.within(0..geometry.segments()).collect();
         assert_eq!(found, [0, 1, 66, 70]);
+        assert_eq!(Vec::from_iter(set.within(1..70)), [1, 66]);
         assert_eq!(set.bytes(), 3 * 65_536 + 4096);
         assert_eq!(SegmentSet::all(geometry).bytes(), geometry.size_bytes);
         assert!(!set.contains(1000));

@@ -1,5 +1,6 @@
 //! Repository tests: golden bytes, random histories, corruption, crashes and races.
 
+mod costs;
 mod damage;
 mod formats;
 mod histories;

@@ -46,6 +46,8 @@ pub struct Reads {
     most: AtomicUsize,
     pub bytes: AtomicUsize,
     pub lists: AtomicUsize,
+    /// Requests of any kind but listings.
+    pub requests: AtomicUsize,
 }
 
 impl Reads {
@@ -230,6 +232,7 @@ impl ObjectStore for Mortal {
         mut options: PutOptions,
     ) -> Result<PutResult> {
         self.change()?;
+        self.reads.requests.fetch_add(1, Ordering::SeqCst);
         if is_lock(location) {
             self.own_locks.lock().unwrap().push(location.clone());
         }
@@ -269,6 +272,7 @@ impl ObjectStore for Mortal {
                 source: "it is not there yet".into(),
             });
         }
+        self.reads.requests.fetch_add(1, Ordering::SeqCst);
         let now = self.reads.now.fetch_add(1, Ordering::SeqCst) + 1;
         self.reads.most.fetch_max(now, Ordering::SeqCst);
         // Those that do not wait for this one begin.
@@ -295,6 +299,7 @@ impl ObjectStore for Mortal {
         if let Err(e) = self.change() {
             return futures::stream::once(async { Err(e) }).boxed();
         }
+        self.reads.requests.fetch_add(1, Ordering::SeqCst);
         if self.quirk == Quirk::SlowDeletions {
             return self.delete_slowly(locations);
         }
