@@ -290,11 +290,12 @@ added=$(files_of "$tree" | comm -13 "$work/base.files" - | tr '\n' ' ')
 [ "$(echo "id -u; id -g" | inside | tr '\n' :)" = 65532:65532: ] || fail "a process of ashlar is not 65532:65532"
 ok "ashlar runs as 65532:65532"
 all_run metadata-raft storage-daemon ashlar ashlar-operator nbd-client
-[ "$added" = "./etc/ssl/certs/ca-certificates.crt ./usr/local/bin/ashlar ./usr/local/bin/ashlar-operator ./usr/local/bin/metadata-raft ./usr/local/bin/nbd-client ./usr/local/bin/storage-daemon $licences" ] || fail "ashlar has more than its programs: $added"
+[ "$added" = "./etc/ssl/certs/ca-certificates.crt ./usr/local/bin/ashlar ./usr/local/bin/ashlar-operator ./usr/local/bin/bzip2 ./usr/local/bin/metadata-raft ./usr/local/bin/nbd-client ./usr/local/bin/storage-daemon ./usr/local/bin/xz $licences" ] || fail "ashlar has more than its programs: $added"
 nothing_needless "$tree" ashlar
 asks_debian "$tree" ashlar
 size=$(programs_of "$tree" ashlar)
 ok "ashlar adds to the base: 5 programs, $size MiB"
+[ "$(echo 'echo text | xz | xz -d | bzip2 | bzip2 -d' | inside)" = text ] || fail "ashlar cannot run xz and bzip2"
 # As the pods use it: a disk in a directory that is somebody's, a node that starts, and the scripts' own tools.
 inside <<'END' || fail "ashlar cannot format and inspect a disk as its user"
 storage-daemon format /tmp/disk --size 256MiB >/dev/null
