@@ -31,7 +31,7 @@ pub struct ImportSource {
 }
 
 pub(super) enum Opened {
-    Disk(VirtualDisk),
+    Disk(Box<VirtualDisk>),
     /// A raw image, and its length if that is known.
     Stream(Stream, Option<u64>),
 }
@@ -63,7 +63,7 @@ impl ImportSource {
         } else if is_pipe(location) || self.is_compressed().await? {
             (self.read_file(), None, true)
         } else {
-            return self.open_in_place(progress).await.map(Opened::Disk);
+            return Ok(Opened::Disk(Box::new(self.open_in_place(progress).await?)));
         };
         self.open_stream(stream, length, is_delimited, has_size, progress)
             .await
@@ -139,10 +139,10 @@ impl ImportSource {
         let file = spool(stream, progress).await?;
         // QEMU needs a path. Each reader holds the file open by itself.
         let path = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
-        Ok(Opened::Disk(match self.raw {
+        Ok(Opened::Disk(Box::new(match self.raw {
             true => VirtualDisk::raw(Image::open(&path, false).await?),
             false => VirtualDisk::open_copy(&path).await?,
-        }))
+        })))
     }
 }
 

@@ -26,7 +26,7 @@ const FREE_BYTES_MIN: (u64, u64) = (4 << 20, 1 << 30);
 #[derive(Clone, Debug)]
 pub(crate) enum Probed {
     /// The report, and how far the member's clock is ahead of the cluster time.
-    Reported(ProbeResponse, i64),
+    Reported(Box<ProbeResponse>, i64),
     /// The member runs a release without probes.
     Unsupported,
     /// The member rejects a certificate that is valid by this member's clock.
@@ -216,7 +216,7 @@ mod tests {
             ..Default::default()
         };
         change(&mut report);
-        Probed::Reported(report, 0)
+        Probed::Reported(Box::new(report), 0)
     }
 
     fn successor(survey: &Survey) -> Option<MemberId> {

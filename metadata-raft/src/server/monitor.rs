@@ -210,7 +210,7 @@ fn evaluate(
     let classify = |response: Response| match response {
         Ok(response) => {
             let ahead_ms = clock(&response).wrapping_sub(cluster_ms) as i64;
-            Probed::Reported(response.0, ahead_ms)
+            Probed::Reported(Box::new(response.0), ahead_ms)
         }
         Err(status) if status.code() == Code::Unimplemented => Probed::Unsupported,
         Err(status) if rejects_validity(&status) => {
