@@ -56,3 +56,12 @@ impl metadata::VolumeStatus {
         }
     }
 }
+
+// The released type has these traits, which prost does not derive for a message with a map.
+impl Eq for metadata::BackupInfo {}
+
+impl std::hash::Hash for metadata::BackupInfo {
+    fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
+        self.backup_id.hash(state);
+    }
+}
