@@ -514,7 +514,7 @@ backups:
     deletionPolicy: Retain
   # Number of worker pods.
   replicas: 1
-  # Schedules and requests that each worker runs at once.
+  # Backups and restores that each worker runs at once. It runs as many lookups besides.
   concurrency: 2
   # A second container with the admin certificate, for manual backups, restores and snapshot reverts. It also runs
   # schedules during an upgrade, while older daemons reject the backup role.

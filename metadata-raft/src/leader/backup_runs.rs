@@ -95,6 +95,13 @@ impl Entry {
         (self.owner, self.is_received) = (Owner::Queued, false);
     }
 
+    /// Whether it only reads the catalog of the repository.
+    fn is_lookup(&self) -> bool {
+        use pb::BackupAction::{Find, History, List};
+        let request = self.job.as_ref().and_then(|job| job.request.as_ref());
+        request.is_some_and(|request| matches!(request.action(), Find | History | List))
+    }
+
     fn is_queued(&self) -> bool {
         self.owner == Owner::Queued && self.end.is_none()
     }
@@ -254,7 +261,13 @@ impl BackupRuns {
         request: &pb::PollBackupRunsRequest,
         now: Instant,
     ) -> Vec<pb::BackupJob> {
-        let (worker, mut free, mut jobs) = (&request.worker, request.capacity, Vec::new());
+        let (worker, mut jobs) = (&request.worker, Vec::new());
+        // For transfers, and for lookups (J9).
+        let mut free = [request.capacity; 2];
+        let mut take_slot = |run: &Entry| {
+            let free = &mut free[usize::from(run.is_lookup())];
+            free.checked_sub(1).map(|left| *free = left).is_some()
+        };
         for run in &mut self.runs {
             let held = request.held.iter().find(|h| h.id.as_ref() == Some(&run.id));
             let declined = held.and_then(|h| h.result.as_ref()).filter(|r| r.declined);
@@ -270,7 +283,7 @@ impl BackupRuns {
                 run.decline(worker, &result.message);
                 continue;
             }
-            free = free.saturating_sub(1);
+            take_slot(run);
             if let Some(held) = held {
                 run.is_received = true;
                 run.end = held.result.as_ref().map(reported_end);
@@ -298,7 +311,7 @@ impl BackupRuns {
                 .iter_mut()
                 .filter(|run| run.is_queued() && now - run.renewed >= delay)
                 .filter(|run| self.workers.may_claim(worker, &run.declines, now));
-            for run in queued.take(free as usize) {
+            for run in queued.filter(|run| take_slot(run)) {
                 (run.owner, run.renewed) = (Owner::Worker(worker.clone()), now);
             }
         }
@@ -457,6 +470,26 @@ mod tests {
             ..Default::default()
         });
         request
+    }
+
+    #[test]
+    fn lookups_do_not_wait_for_transfers() {
+        use pb::BackupAction::{Find, History, List, Restore};
+        let (mut runs, now) = queue(2);
+        runs.poll(&idle("a"), now);
+        for action in [Restore, History, Find, List] {
+            let request = pb::BackupRequest {
+                action: action.into(),
+                ..Default::default()
+            };
+            assert!(matches!(runs.request(request, now), Ok(None)));
+        }
+        for _ in 0..2 {
+            runs.poll(&idle("a"), now);
+        }
+        let jobs = runs.poll(&idle("a"), now).into_iter();
+        let actions: Vec<_> = jobs.filter_map(|job| Some(job.request?.action())).collect();
+        assert_eq!(actions, [History, Find]);
     }
 
     #[test]
