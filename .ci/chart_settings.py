@@ -175,10 +175,11 @@ def check_repository_volume() -> None:
         ("backups.nfs.server=nas,backups.nfs.path=/export", {"nfs": {"server": "nas", "path": "/export"}}),
         ("backups.claimName=nas", {"persistentVolumeClaim": {"claimName": "nas"}}),
     ):
-        release = render(common, setting)
+        release = render(common, setting, "backups.nodeSelector.nfs=client")
         job = json.loads(release["ConfigMap", "ashlar-operator"]["data"]["config.json"])["revertJob"]
         for spec in pod(release, "Deployment", "backup"), job["spec"]["template"]["spec"]:
             expect(f"volume with {setting}", {"name": "repository", **source} in spec["volumes"], True)
+            expect(f"nodes with {setting}", spec["nodeSelector"].get("nfs"), "client")
             mount = {"name": "repository", "mountPath": "/mnt/backups"}
             expect(f"mounts with {setting}", all(mount in c["volumeMounts"] for c in spec["containers"]), True)
 

@@ -133,7 +133,9 @@ spec:
         # Otherwise each start would visit every file of the repository.
         fsGroupChangePolicy: OnRootMismatch
         {{- end }}
-      {{- include "ashlar.scheduling" (include "ashlar.operatorPlacement" . | fromYaml) | nindent 6 }}
+      {{- /* Only the nodes of the backup pods are known to reach a mounted repository. */}}
+      {{- $placement := ternary "ashlar.operatorPlacement" "ashlar.backupValues" (empty (include "ashlar.repositoryVolume" $b)) }}
+      {{- include "ashlar.scheduling" (include $placement . | fromYaml) | nindent 6 }}
       containers:
         - name: revert
           image: {{ include "ashlar.image" (list . "daemons") }}

@@ -18,3 +18,15 @@
   mountPath: /mnt/backups
 {{- end -}}
 {{- end -}}
+
+{{/* `.Values.backups` as JSON, with the defaults from `metadata`. Keys may be absent under `--reuse-values`. */}}
+{{- define "ashlar.backupValues" -}}
+{{- $b := deepCopy .Values.backups }}
+{{- range $key := list "resources" "nodeSelector" "tolerations" "podAnnotations" }}
+{{- $_ := set $b $key (get $b $key | default (get $.Values.metadata $key)) }}
+{{- end }}
+{{- if and (not $b.affinity) (.Values.metadata.affinity).nodeAffinity }}
+{{- $_ := set $b "affinity" (pick .Values.metadata.affinity "nodeAffinity") }}
+{{- end }}
+{{- toJson $b }}
+{{- end -}}

@@ -1,13 +1,6 @@
 {{- if .Values.backups.enabled }}
 {{- $name := include "ashlar.fullname" . }}
-{{- /* Keys may be absent under `helm upgrade --reuse-values`, so each has a default here. */}}
-{{- $b := deepCopy .Values.backups }}
-{{- range $key := list "resources" "nodeSelector" "tolerations" "podAnnotations" }}
-{{- $_ := set $b $key (get $b $key | default (get $.Values.metadata $key)) }}
-{{- end }}
-{{- if and (not $b.affinity) (.Values.metadata.affinity).nodeAffinity }}
-{{- $_ := set $b "affinity" (pick .Values.metadata.affinity "nodeAffinity") }}
-{{- end }}
+{{- $b := include "ashlar.backupValues" . | fromJson }}
 {{- $toolbox := dig "toolbox" "enabled" true $b }}
 {{- $port := 9506 }}
 apiVersion: apps/v1
