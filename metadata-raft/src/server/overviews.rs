@@ -18,15 +18,16 @@ const RETRY_PERIOD: Duration = Duration::from_secs(1);
 pub(super) async fn run(cx: Arc<Context>) {
     let mut reconciler = Reconciler::periodic(&cx.consensus);
     while reconciler.next_round().await {
-        let is_informed = cx.consensus.role().in_touch && !awaits_reports(&cx);
-        if is_informed {
-            let overview = overview(&cx);
+        // This also ages the conditions while no reader asks for them.
+        let overview = (!awaits_reports(&cx)).then(|| overview(&cx));
+        let is_early = overview.is_none();
+        if let Some(overview) = overview.filter(|_| cx.consensus.role().in_touch) {
             cx.consensus.vitals().hear_overview(pb::Overview {
                 unix_ms: overview.unix_ms,
                 json: serde_json::to_vec(&overview).unwrap_or_default(),
             });
         }
-        let pause = if is_informed { PERIOD } else { RETRY_PERIOD };
+        let pause = if is_early { RETRY_PERIOD } else { PERIOD };
         reconciler.pause(pause, None).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Periodic sampling of I/O statistics and health conditions on the leader.
+//! Periodic sampling of I/O statistics on the leader.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -6,7 +6,6 @@ use std::time::Instant;
 use crate::clock::unix_ms;
 use crate::consensus::role::leads;
 use crate::context::Context;
-use crate::health::cluster_health;
 use crate::leader::io_stats::SAMPLE_PERIOD;
 use crate::planner::DiskView as _;
 
@@ -35,6 +34,4 @@ fn sample(cx: &Context, now: Instant) {
         let mut board = cx.leader.io_stats.lock();
         board.sample(now, unix_ms(), state, used);
     });
-    // Conditions age also while no reader asks for them.
-    cluster_health(cx);
 }
