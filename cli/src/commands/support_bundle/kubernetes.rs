@@ -4,6 +4,7 @@ use std::process::Command;
 
 /// Lines of each pod's log.
 const LOG_LINES: &str = "--tail=5000";
+const PODS_AT_ONCE: usize = 16;
 const TIMEOUT: &str = "--request-timeout=15s";
 
 /// A pod, and where it may serve metrics.
@@ -52,7 +53,10 @@ impl Member {
         };
         let pods = pods.lines().filter(|line| line.starts_with("pod/"));
         let answers = |m: &Self| m.ask(&["cluster", "status"]).starts_with('{');
-        let found = pods.map(member).find(answers);
+        let found = in_parallel(&Vec::from_iter(pods), |pod| {
+            Some(member(pod)).filter(answers)
+        });
+        let found = found.into_iter().flatten().next();
         found.unwrap_or_else(|| member("statefulset/ashlar-metadata"))
     }
 
@@ -99,26 +103,48 @@ pub fn collect<E>(
             "json",
         ],
     );
-    for pod in pods_of(&pods) {
-        let logs = ["logs", &pod.name, "--all-containers", "--prefix", LOG_LINES];
-        add(
-            &format!("logs/{}.log", pod.name),
-            &kubectl(namespace, &logs),
-        )?;
-        let metrics = |port: &String| {
-            let path = format!(
-                "/api/v1/namespaces/{namespace}/pods/{}:{port}/proxy/metrics",
-                pod.name
-            );
-            kubectl(namespace, &["get", "--raw", &path])
-        };
-        let answers: Vec<String> = pod.metrics_ports.iter().map(metrics).collect();
-        let metrics = answers.iter().find(|a| a.starts_with("# "));
-        if let Some(metrics) = metrics.or(answers.last()) {
-            add(&format!("metrics/{}.txt", pod.name), metrics)?;
+    for batch in pods_of(&pods).chunks(PODS_AT_ONCE) {
+        for (name, text) in in_parallel(batch, |pod| pod.files(namespace)).concat() {
+            add(&name, &text)?;
         }
     }
     Ok(())
+}
+
+impl Pod {
+    /// The names and contents of its log and its metrics.
+    fn files(&self, namespace: &str) -> Vec<(String, String)> {
+        let name = &self.name;
+        let log = kubectl(
+            namespace,
+            &["logs", name, "--all-containers", "--prefix", LOG_LINES],
+        );
+        let answers = in_parallel(&self.metrics_ports, |port| {
+            let path = format!("/api/v1/namespaces/{namespace}/pods/{name}:{port}/proxy/metrics");
+            kubectl(namespace, &["get", "--raw", &path])
+        });
+        let metrics = answers
+            .iter()
+            .find(|a| a.starts_with("# "))
+            .or(answers.last());
+        let mut files = vec![(format!("logs/{name}.log"), log)];
+        files.extend(metrics.map(|text| (format!("metrics/{name}.txt"), text.clone())));
+        files
+    }
+}
+
+/// Every request to a dead node takes a whole timeout, so they must overlap.
+fn in_parallel<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = items
+            .iter()
+            .map(|item| scope.spawn(|| work(item)))
+            .collect();
+        let results = threads.into_iter().map(|thread| thread.join());
+        results
+            .map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            .collect()
+    })
 }
 
 fn pods_of(json: &str) -> Vec<Pod> {

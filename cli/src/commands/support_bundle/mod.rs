@@ -9,6 +9,7 @@
 //! - Without a leader, the queries that need one are skipped: each would only time out.
 
 mod archive;
+mod journals;
 mod kubernetes;
 mod redact;
 
@@ -34,8 +35,6 @@ use crate::output::Output;
 const LOG_BYTES_MAX: u64 = 4 << 20;
 /// Time for a process to tell its metrics.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(10);
-/// The systemd units of packaging/systemd, without their prefix.
-const UNITS: [&str; 5] = ["metadata", "storage", "nbd", "backup", "mirror"];
 /// Questions of this program whose answers are taken, in JSON.
 const COMMANDS: [&[&str]; 12] = [
     &["cluster", "space"],
@@ -70,6 +69,9 @@ pub struct SupportArgs {
     /// Also collect pods, events, logs and metrics from this namespace, using kubectl
     #[arg(long, value_name = "NAMESPACE")]
     kubernetes: Option<String>,
+    /// Also collect the journals of these machines, using ssh
+    #[arg(long, value_name = "[USER@]HOST", value_delimiter = ',', value_parser = journals::parse_host)]
+    ssh: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -165,7 +167,10 @@ pub fn run(args: &SupportArgs, source: Source<'_>, output: Output) -> Result<()>
     }
     match &args.kubernetes {
         Some(namespace) => kubernetes::collect(namespace, |name, text| bundle.add(name, text))?,
-        None => journals(&mut bundle)?,
+        None => journals::local(&mut bundle)?,
+    }
+    for host in &args.ssh {
+        journals::remote(&mut bundle, host)?;
     }
     let Bundle { archive, files } = bundle;
     archive
@@ -197,27 +202,6 @@ fn ask_self(timeout: Duration, context: &Context, words: &[&str]) -> String {
         command.arg("--tls-dir").arg(tls.directory());
     }
     output(command.args(["--output", "json"]).args(words))
-}
-
-/// The logs of the systemd units that have run on this machine.
-fn journals(bundle: &mut Bundle) -> Result<()> {
-    for unit in UNITS {
-        let mut command = Command::new("journalctl");
-        command.args([
-            "--quiet",
-            "--no-pager",
-            "--lines=5000",
-            "--output=short-iso",
-        ]);
-        // A machine without systemd has no such program.
-        if let Ok(found) = command.arg(format!("--unit=ashlar-{unit}")).output()
-            && !found.stdout.is_empty()
-        {
-            let log = String::from_utf8_lossy(&found.stdout);
-            bundle.add(&format!("logs/ashlar-{unit}.service.log"), &log)?;
-        }
-    }
-    Ok(())
 }
 
 /// Its configuration, logs and metrics are on this machine.
