@@ -44,6 +44,7 @@ pub const UNAVAILABLE: &str = " is unavailable: ";
 pub struct Metadata {
     client: FailoverClient,
     policy: RetryPolicy,
+    timeout: Duration,
 }
 
 /// Opens a channel to `host:port` (or a full URI).
@@ -54,6 +55,7 @@ fn endpoint(address: &str) -> Result<Endpoint> {
         format!("http://{address}")
     };
     let endpoint = Endpoint::from_shared(uri)
+        .and_then(grpc::AuditUser::announce)
         .map_err(|e| CliError::usage(format!("invalid address {address:?}: {e}")))?;
     Ok(endpoint.connect_timeout(CONNECT_TIMEOUT).tcp_nodelay(true))
 }
@@ -81,7 +83,11 @@ impl Metadata {
             backoff_max: ROUND_PAUSE,
             ..RetryPolicy::with_deadline(timeout)
         };
-        Ok(Self { client, policy })
+        Ok(Self {
+            client,
+            policy,
+            timeout,
+        })
     }
 
     /// The member addresses, as `host:port`.
@@ -93,6 +99,11 @@ impl Metadata {
     /// The same connections and retry policy, for the backup library.
     pub fn for_backup(&self) -> ashlar_backup::Cluster {
         ashlar_backup::Cluster::new(self.client.clone(), self.policy)
+    }
+
+    /// The command's `--timeout`.
+    pub fn timeout(&self) -> Duration {
+        self.timeout
     }
 
     /// The command's TLS identity, if any.

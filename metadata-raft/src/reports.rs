@@ -35,6 +35,8 @@ pub struct Event {
     pub detail: String,
     /// `ROLE/NAME` of a request's caller; `None` without TLS.
     pub caller: Option<String>,
+    /// The person for whom that caller said it acts.
+    pub user: Option<String>,
     /// The network address of that caller.
     pub address: Option<String>,
     /// The status code of a request, or `ongoing` or `ended` for a fault.

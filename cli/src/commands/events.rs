@@ -180,13 +180,15 @@ fn columns(event: &Event, unix_ms: u64) -> [String; 6] {
     }
     result.extend(Some(event.detail.clone()).filter(|detail| !detail.is_empty()));
     let caller = event.caller.as_ref().or(event.address.as_ref());
+    let caller = caller.map_or("", String::as_str);
+    let by = event.user.as_ref().map(|user| format!("{user} ({caller})"));
     let or_dash = |text: &str| if text.is_empty() { "-" } else { text }.to_owned();
     [
         output::time(unix_ms),
         event.kind.clone(),
         event.name.clone(),
         or_dash(&event.object),
-        or_dash(caller.map_or("", String::as_str)),
+        or_dash(by.as_deref().unwrap_or(caller)),
         or_dash(&result.join("; ")),
     ]
 }

@@ -53,11 +53,30 @@ pub(crate) struct Topic {
     /// The RPC, condition or action.
     pub name: String,
     pub object: String,
-    /// The role and name in the certificate of a request's caller.
+    /// The role and name in the certificate of a request's caller. [`ACTS_FOR`] and a person may
+    /// follow the name.
     pub caller: Option<(String, String)>,
     /// The status code of a request.
     pub outcome: String,
     pub about: About,
+}
+
+const ACTS_FOR: &str = " for ";
+
+impl Topic {
+    pub fn set_caller(&mut self, role: &str, name: &str, user: Option<&str>) {
+        let name = user.map_or_else(|| name.to_owned(), |user| [name, ACTS_FOR, user].concat());
+        self.caller = Some((role.to_owned(), name));
+    }
+
+    /// The arguments of [`Self::set_caller`].
+    pub fn caller(&self) -> Option<(&str, &str, Option<&str>)> {
+        let (role, name) = self.caller.as_ref()?;
+        Some(match name.split_once(ACTS_FOR) {
+            Some((name, user)) => (role, name, Some(user)),
+            None => (role, name, None),
+        })
+    }
 }
 
 /// The volumes and nodes by which an event is found. Names are copied, because they outlive both.

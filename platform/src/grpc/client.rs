@@ -13,8 +13,8 @@ use tokio_rustls::client::TlsStream;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 
-use super::PROTOCOL;
 use super::names::{self, PeerStream};
+use super::{AuditUser, PROTOCOL};
 use crate::identity::{PeerError, Tls};
 
 /// Names do not count, but TLS wants one.
@@ -97,7 +97,7 @@ pub(super) fn member_endpoint(
     } else {
         "http://"
     };
-    let endpoint = Endpoint::from_shared(format!("{scheme}{address}"))?
+    let endpoint = AuditUser::announce(Endpoint::from_shared(format!("{scheme}{address}"))?)?
         .connect_timeout(connect_timeout)
         .tcp_nodelay(true);
     names::track(endpoint.uri());

@@ -7,6 +7,7 @@
 //! - A server without one (`--insecure`) answers everybody, and knows nobody.
 //! - Connections are kept by whoever calls: a handshake is rare.
 
+mod audit_user;
 mod caller;
 mod client;
 mod guard;
@@ -15,6 +16,7 @@ mod metadata_client;
 mod names;
 mod options;
 
+pub use audit_user::AuditUser;
 pub use caller::{Caller, NoCaller, Standing};
 pub use client::{ConnectFailure, connect, connect_lazy, failure_text, member_channel};
 pub use guard::{Guard, GuardLayer};

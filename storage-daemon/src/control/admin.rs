@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use ashlar_platform::grpc::Caller;
+use ashlar_platform::grpc::{AuditUser, Caller};
 use ashlar_platform::observe::resident_bytes;
 use ashlar_proto::ids::{DiskId, Epoch, GroupIndex, VolumeId};
 use ashlar_proto::rpc::daemon as pb;
@@ -132,7 +132,7 @@ impl StorageDaemon for AdminService {
         &self,
         request: Request<pb::AddDiskRequest>,
     ) -> Result<Response<pb::DiskInfo>, Status> {
-        let caller = Caller::of(&request);
+        let caller = Audited::of(&request);
         let request = request.into_inner();
         let path = PathBuf::from(&request.path);
         if !path.is_absolute() {
@@ -171,7 +171,7 @@ impl StorageDaemon for AdminService {
         &self,
         request: Request<pb::RemoveDiskRequest>,
     ) -> Result<Response<pb::RemoveDiskResponse>, Status> {
-        let caller = Caller::of(&request);
+        let caller = Audited::of(&request);
         let request = request.into_inner();
         let disk = disk_id(&request.disk_id)?;
         let (id, object) = (request.request_id, disk.to_string());
@@ -192,7 +192,7 @@ impl StorageDaemon for AdminService {
         &self,
         request: Request<pb::SetDiskLabelsRequest>,
     ) -> Result<Response<pb::DiskInfo>, Status> {
-        let caller = Caller::of(&request);
+        let caller = Audited::of(&request);
         let request = request.into_inner();
         let disk = disk_id(&request.disk_id)?;
         let change = LabelChange {
@@ -232,7 +232,7 @@ impl StorageDaemon for AdminService {
         &self,
         request: Request<pb::DropReplicaRequest>,
     ) -> Result<Response<pb::DropReplicaResponse>, Status> {
-        let caller = Caller::of(&request);
+        let caller = Audited::of(&request);
         let request = request.into_inner();
         let disk = disk_id(&request.disk_id)?;
         let volume = VolumeId::from_slice(&request.volume_id)
@@ -257,7 +257,7 @@ impl StorageDaemon for AdminService {
         &self,
         request: Request<pb::FenceReplicasRequest>,
     ) -> Result<Response<pb::FenceReplicasResponse>, Status> {
-        let caller = Caller::of(&request);
+        let caller = Audited::of(&request);
         let request = request.into_inner();
         let disk = disk_id(&request.disk_id)?;
         let ids = request.volume_ids.iter();
@@ -287,10 +287,24 @@ async fn run_to_completion<T: Send + 'static>(
     done.map_err(|error| Status::internal(error.to_string()))
 }
 
+/// The sender of an audited request.
+struct Audited {
+    caller: Caller,
+    user: Option<AuditUser>,
+}
+
+impl Audited {
+    fn of<T>(request: &Request<T>) -> Self {
+        let caller = Caller::of(request);
+        let user = AuditUser::of(&caller, request.metadata());
+        Self { caller, user }
+    }
+}
+
 /// Who changed what here, or tried to: for the audit log.
 fn record<T>(
     method: &str,
-    caller: &Caller,
+    Audited { caller, user }: &Audited,
     request_id: &[u8],
     object: &str,
     outcome: &Result<T, Status>,
@@ -298,7 +312,8 @@ fn record<T>(
     let why = outcome.as_ref().err().map_or("", Status::message);
     let done = outcome.is_ok();
     let request_id = hex::encode(&request_id[..request_id.len().min(REQUEST_ID_BYTES)]);
-    tracing::info!(target: "audit", %caller, method, object, request_id, done, why);
+    let user = user.as_ref().map(AuditUser::as_str);
+    tracing::info!(target: "audit", %caller, user, method, object, request_id, done, why);
 }
 
 /// Streams a list part by part: the next is asked for when the receiver takes the last but one.

@@ -8,6 +8,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
+use ashlar_platform::grpc::AuditUser;
 use ashlar_platform::terminal;
 use ashlar_proto::access::Role;
 use metadata_raft::dashboard::Actions;
@@ -63,7 +64,8 @@ impl Runner {
             .permissions(Permissions::from_mode(0o700))
             .tempdir()
             .context(|| "create a directory for downloads".to_owned())?;
-        let user = identity.map(|identity| identity.to_string());
+        let user = AuditUser::own().map(|user| user.as_str().to_owned());
+        let user = user.or_else(|| identity.map(|identity| identity.to_string()));
         Ok(Self {
             actions: Actions::new(token, user.as_deref(), downloads.path().to_owned(), program),
             _downloads: downloads,

@@ -17,6 +17,7 @@ function entry(event) {
   const facts = [
     event.kind,
     event.caller && `by ${event.caller}`,
+    event.user && `for ${event.user}`,
     count > 1 && `${whole(count)} times since ${date(first)}`,
     ended && `lasted ${lasting(Math.max(0, ended - last) / 1000)}`,
   ];
@@ -64,7 +65,7 @@ export const audit = {
   async body() {
     const rows = (await get("audit", { limit: 300 })).entries.map((e) => [
       date(e.unix_ms),
-      e.name ? `${e.role} ${e.name}` : "–",
+      [e.name ? `${e.role} ${e.name}` : "–", e.user && ` for ${e.user}`],
       e.method,
       e.object,
       [pill(e.outcome), soft(e.why)],

@@ -160,6 +160,7 @@ export interface LogEvent {
   object: string;
   detail: string;
   caller: string | null;
+  user: string | null;
   outcome: string | null;
   count: number;
   first_unix_ms: number;
@@ -198,6 +199,7 @@ export interface Responses {
       unix_ms: number;
       role: string;
       name: string;
+      user: string | null;
       method: string;
       object: string;
       outcome: string;

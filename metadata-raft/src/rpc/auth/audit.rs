@@ -6,6 +6,7 @@
 //! - A record contains no request contents except names and ids.
 //! - The leader's records also enter the event log.
 
+use ashlar_platform::grpc::AuditUser;
 use ashlar_platform::telemetry::{self, Parent};
 use tonic::{Code, Status};
 
@@ -107,7 +108,8 @@ impl<'a> AuditRecord<'a> {
         let (method, object, request_id) = (self.method, &self.object, &self.request_id);
         let outcome = crate::metrics::code_name(code);
         let why = request_scope::shown(why, REASON_CHARS_MAX);
-        tracing::info!(target: "audit", member = self.consensus.id(), role, name, address, method, object, request_id, outcome, why);
+        let user = self.origin.user.as_ref().map(AuditUser::as_str);
+        tracing::info!(target: "audit", member = self.consensus.id(), role, name, user, address, method, object, request_id, outcome, why);
         if !self.consensus.is_leader() {
             return;
         }
@@ -117,7 +119,7 @@ impl<'a> AuditRecord<'a> {
         };
         let mut seen =
             Observation::new(kind, method, object.clone(), self.about.clone(), unix_ms());
-        seen.topic.caller = Some((role.to_owned(), name.to_owned()));
+        seen.topic.set_caller(role, name, user);
         seen.topic.outcome = outcome.to_owned();
         (seen.address, seen.detail) = (address, why);
         self.consensus.outbox().add(seen);

@@ -3,7 +3,7 @@
 //! Invariant: a forwarded request has the rights of its original caller. Only a member is trusted to
 //! name that caller.
 
-use ashlar_platform::grpc::{Caller, Standing};
+use ashlar_platform::grpc::{AuditUser, Caller, Standing};
 use ashlar_proto::access::Role;
 use tonic::Request;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
@@ -16,6 +16,8 @@ const FORWARDED: &str = "ashlar-forwarded";
 pub(crate) struct Origin {
     /// The original caller.
     pub caller: Caller,
+    /// The person for whom it acts.
+    pub user: Option<AuditUser>,
     /// Whether another member forwarded the request.
     pub forwarded: bool,
 }
@@ -29,23 +31,25 @@ impl Origin {
             Standing::Refused(_) => false,
         };
         let said = request.metadata().get(FORWARDED).filter(|_| believed);
-        match said {
-            None => Self {
-                caller: peer,
-                forwarded: false,
-            },
+        let caller = match said {
+            None => peer,
             Some(said) => {
                 let caller = said.to_str().ok().and_then(|text| text.parse().ok());
-                Self {
-                    caller: caller.unwrap_or_else(|| unnamed(peer)),
-                    forwarded: true,
-                }
+                caller.unwrap_or_else(|| unnamed(peer))
             }
+        };
+        Self {
+            user: AuditUser::of(&caller, request.metadata()),
+            caller,
+            forwarded: said.is_some(),
         }
     }
 
     /// Adds the original caller to the headers for the leader.
     pub fn forward(&self, metadata: &mut MetadataMap) {
+        if let Some(user) = &self.user {
+            user.put(metadata);
+        }
         let text = MetadataValue::<Ascii>::try_from(self.caller.to_string());
         metadata.insert(
             FORWARDED,

@@ -1,11 +1,11 @@
 //! `v1/events` and `v1/audit`: queries of the event log.
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use tonic::Status;
 
 use super::{explain, query};
 use crate::context::Context;
-use crate::dashboard::view::{Audit, Entry};
+use crate::dashboard::view::Entry;
 use crate::model::Feature;
 use crate::model::events::{Event, Kind};
 use crate::reports;
@@ -36,6 +36,19 @@ struct EventQuery {
 struct AuditQuery {
     #[serde(deserialize_with = "query::number")]
     limit: Option<u64>,
+}
+
+/// `v1/audit`. It extends `view::Audit`.
+#[derive(Serialize)]
+pub(super) struct Audit {
+    entries: Vec<AuditEntry>,
+}
+
+#[derive(Serialize)]
+struct AuditEntry {
+    #[serde(flatten)]
+    entry: Entry,
+    user: Option<String>,
 }
 
 fn limit(given: Option<u64>) -> usize {
@@ -89,14 +102,15 @@ pub(super) fn list(cx: &Context, text: &str) -> Result<reports::Events, Status> 
 
 fn report(event: &Event) -> reports::Event {
     let (last, topic) = (&event.last, &event.last.topic);
-    let caller = topic.caller.as_ref().filter(|(role, _)| !role.is_empty());
+    let (role, name, user) = topic.caller().unwrap_or_default();
     reports::Event {
         id: event.id,
         kind: topic.kind.name().to_owned(),
         name: topic.name.clone(),
         object: topic.object.clone(),
         detail: last.detail.clone(),
-        caller: caller.map(|(role, name)| format!("{role}/{name}")),
+        caller: (!role.is_empty()).then(|| format!("{role}/{name}")),
+        user: user.map(str::to_owned),
         address: Some(last.address.clone()).filter(|address| !address.is_empty()),
         outcome: match topic.kind {
             Kind::Request | Kind::Client => Some(topic.outcome.clone()),
@@ -117,17 +131,19 @@ pub(super) fn audit(cx: &Context, text: &str) -> Result<Audit, Status> {
     let query: AuditQuery = query::parse(text)?;
     let log = cx.consensus.previewed_events();
     let requests = log.iter().rev().filter_map(|Event { last, .. }| {
-        let (role, name) = last.topic.caller.clone()?;
-        Some(Entry {
+        let (role, name, user) = last.topic.caller()?;
+        let entry = Entry {
             unix_ms: last.unix_ms,
-            role,
-            name,
+            role: role.to_owned(),
+            name: name.to_owned(),
             address: last.address.clone(),
             method: last.topic.name.clone(),
             object: last.topic.object.clone(),
             outcome: last.topic.outcome.clone(),
             why: last.detail.clone(),
-        })
+        };
+        let user = user.map(str::to_owned);
+        Some(AuditEntry { entry, user })
     });
     let entries = requests.take(limit(query.limit)).collect();
     Ok(Audit { entries })
