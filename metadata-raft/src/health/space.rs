@@ -14,12 +14,15 @@ use crate::model::Disk;
 use crate::planner::DiskView as _;
 use crate::reports::{Space, SpaceUser};
 
-/// Users that a report lists, and those that a condition names.
-const LISTED_MAX: usize = 20;
+/// Users that a condition names.
 const NAMED_MAX: usize = 3;
 
-/// Divides the used space of some disks.
-pub(crate) fn of<'a>(view: &View<'_>, disks: impl Iterator<Item = &'a Disk>) -> Space {
+/// Divides the used space of some disks, and lists up to `limit` users.
+pub(crate) fn of<'a>(
+    view: &View<'_>,
+    disks: impl Iterator<Item = &'a Disk>,
+    limit: usize,
+) -> Space {
     let (state, mut space) = (view.state, Space::default());
     let mut by_volume = BTreeMap::<VolumeId, u64>::new();
     for disk in disks.filter(|disk| !view.is_gone(disk.id)) {
@@ -48,7 +51,7 @@ pub(crate) fn of<'a>(view: &View<'_>, disks: impl Iterator<Item = &'a Disk>) -> 
             (true, None) => ("deleted", &mut space.deleted_bytes),
         };
         *sum += used_bytes;
-        if used_bytes > 0 && space.largest.len() < LISTED_MAX {
+        if used_bytes > 0 && space.largest.len() < limit {
             let snapshots = state.snapshots().of_volume(id, Default::default());
             space.largest.push(SpaceUser {
                 id: id.to_string(),
@@ -65,8 +68,8 @@ pub(crate) fn of<'a>(view: &View<'_>, disks: impl Iterator<Item = &'a Disk>) -> 
 
 /// A sentence that names the largest users of some disks, with a leading space; or nothing.
 pub(super) fn advice<'a>(view: &View<'_>, disks: impl Iterator<Item = &'a Disk>) -> String {
-    let space = of(view, disks);
-    let named = space.largest.iter().take(NAMED_MAX).filter_map(|user| {
+    let space = of(view, disks, NAMED_MAX);
+    let named = space.largest.iter().filter_map(|user| {
         let name = volume_name(view.state, view.state.volume(user.id.parse().ok()?)?);
         Some(format!("{name} with {}", size::format(user.used_bytes)))
     });

@@ -1,19 +1,52 @@
 //! `ashlar cluster space`: what uses the disks, and what would free most.
 
-use metadata_raft::reports::{Space, SpaceUser};
+use std::collections::BTreeMap;
 
-use crate::commands::Context;
+use futures::StreamExt as _;
+use metadata_raft::reports::{Space, SpaceUser};
+use serde::Serialize;
+
+use crate::client::Metadata;
+use crate::commands::{Context, volume};
 use crate::error::Result;
-use crate::output::{Column, cell};
+use crate::output::{Column, cell, id_text};
 use crate::size;
+
+const LISTED_MAX: usize = 20;
+/// Volumes whose snapshots are measured at once.
+const MEASURED_AT_ONCE: usize = 4;
+
+#[derive(Serialize)]
+struct SpaceView<'a> {
+    #[serde(flatten)]
+    space: &'a Space,
+    /// The part of `volume_bytes` that only snapshots need.
+    snapshot_bytes: u64,
+    /// The part of `volume_bytes` that is not divided between volumes and snapshots.
+    unmeasured_bytes: u64,
+}
 
 /// Runs `cluster space`.
 pub async fn show(pool: Option<&str>, context: &mut Context) -> Result<()> {
-    let query = [("pool", pool.unwrap_or_default())];
-    let space: Space = context.metadata.view("space", &query).await?;
+    let all = u32::MAX.to_string();
+    let query = [("pool", pool.unwrap_or_default()), ("limit", &all)];
+    let mut space: Space = context.metadata.view("space", &query).await?;
+    let shares = measure(&space.largest, &mut context.metadata).await?;
+    let measured = space
+        .largest
+        .iter()
+        .filter(|user| shares.contains_key(&user.id));
+    let measured: u64 = measured.map(|user| user.used_bytes).sum();
+    space.largest.truncate(LISTED_MAX);
+    let view = SpaceView {
+        space: &space,
+        snapshot_bytes: shares.values().sum(),
+        unmeasured_bytes: space.volume_bytes.saturating_sub(measured),
+    };
     let (used, capacity) = (space.used_bytes, space.capacity_bytes);
-    let fields = [
-        ("Volumes and snapshots", size::format(space.volume_bytes)),
+    let mut fields = vec![
+        ("Volumes", size::format(measured - view.snapshot_bytes)),
+        ("Snapshots", size::format(view.snapshot_bytes)),
         (
             "Snapshots of deleted volumes",
             size::format(space.deleted_bytes),
@@ -29,7 +62,12 @@ pub async fn show(pool: Option<&str>, context: &mut Context) -> Result<()> {
             format!("{} of {}", size::format(used), size::format(capacity)),
         ),
     ];
-    context.output.object(&space, &fields)?;
+    if view.unmeasured_bytes > 0 {
+        let size = size::format(view.unmeasured_bytes);
+        let text = format!("{size} (no storage daemon divided it within --timeout)");
+        fields.insert(2, ("Volumes or snapshots", text));
+    }
+    context.output.object(&view, &fields)?;
     if space.largest.is_empty() {
         return Ok(());
     }
@@ -38,6 +76,7 @@ pub async fn show(pool: Option<&str>, context: &mut Context) -> Result<()> {
         Column::Left("claim"),
         Column::Right("used"),
         Column::Right("snapshots"),
+        Column::Right("in snapshots"),
         Column::Left("to free it"),
     ];
     let rows = space.largest.iter().map(|user| {
@@ -46,11 +85,43 @@ pub async fn show(pool: Option<&str>, context: &mut Context) -> Result<()> {
             cell(user.claim.as_deref().unwrap_or("-")),
             cell(size::format(user.used_bytes)),
             cell(user.snapshots),
+            cell(
+                shares
+                    .get(&user.id)
+                    .map_or_else(|| "-".to_owned(), |bytes| size::format(*bytes)),
+            ),
             cell(remedy(user)),
         ]
     });
     context.output.text("")?;
     context.output.table(&header, rows.collect())
+}
+
+/// The bytes that only snapshots need, by the id of a live volume. The storage daemons count them
+/// on request, so volumes are missing if they are offline or the timeout expires.
+async fn measure(users: &[SpaceUser], metadata: &mut Metadata) -> Result<BTreeMap<String, u64>> {
+    let live = users.iter().filter(|user| user.kind == "volume");
+    let (plain, layered): (Vec<_>, Vec<_>) = live.partition(|user| user.snapshots == 0);
+    let mut shares: BTreeMap<_, _> = plain.iter().map(|user| (user.id.clone(), 0)).collect();
+    if layered.is_empty() {
+        return Ok(shares);
+    }
+    let volumes = metadata.volumes().await?.into_iter();
+    let volumes: BTreeMap<_, _> = volumes.map(|v| (id_text(&v.volume_id), v)).collect();
+    let (daemons, metadata) = (volume::space::daemons(metadata).await?, &*metadata);
+    let each = layered.into_iter().map(async |user| {
+        let share = volume::space::snapshot_share(
+            volumes.get(&user.id)?,
+            user.used_bytes,
+            metadata,
+            &daemons,
+        );
+        Some((user.id.clone(), share.await?))
+    });
+    let found = futures::stream::iter(each).buffer_unordered(MEASURED_AT_ONCE);
+    let found = found.take_until(tokio::time::sleep(metadata.timeout()));
+    shares.extend(found.collect::<Vec<_>>().await.into_iter().flatten());
+    Ok(shares)
 }
 
 fn remedy(user: &SpaceUser) -> String {

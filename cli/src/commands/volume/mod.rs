@@ -11,7 +11,7 @@ mod modify;
 mod orphans;
 mod publish;
 mod pv;
-mod space;
+pub(super) mod space;
 mod usage;
 mod view;
 

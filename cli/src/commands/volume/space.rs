@@ -201,7 +201,8 @@ pub async fn show(args: &SpaceArgs, context: &mut Context) -> Result<()> {
         ..pb::ListSnapshotsRequest::default()
     };
     let snapshots = context.metadata.snapshots(request).await?;
-    let groups = count(&volume, context).await?;
+    let daemons = daemons(&mut context.metadata).await?;
+    let groups = count(&volume, &context.metadata, &daemons).await;
     if let Some(Err(reason)) = groups.first()
         && groups.iter().all(Told::is_err)
     {
@@ -268,27 +269,45 @@ async fn find(name: &str, metadata: &mut Metadata) -> Result<pb::Volume> {
     view.volume.ok_or(missing)
 }
 
+/// The admin addresses of the online disks, by disk id.
+pub type Daemons = BTreeMap<Vec<u8>, String>;
+
+pub async fn daemons(metadata: &mut Metadata) -> Result<Daemons> {
+    let nodes = metadata.nodes().await?;
+    let online = metadata.disks().await?.into_iter().filter(|d| d.alive);
+    let located = online.filter_map(|d| {
+        let node = nodes.iter().find(|n| n.node_id == d.node_id)?;
+        Some((d.disk_id, node.admin_address.clone()))
+    });
+    Ok(located.collect())
+}
+
+/// The part of a volume's `used_bytes` that only its snapshots need, if every group responds.
+pub async fn snapshot_share(
+    volume: &pb::Volume,
+    used_bytes: u64,
+    metadata: &Metadata,
+    daemons: &Daemons,
+) -> Option<u64> {
+    let view = SpaceView::new(volume, &[], count(volume, metadata, daemons).await);
+    let share = u128::from(used_bytes) * u128::from(view.snapshots_bytes)
+        / u128::from(view.total_bytes.max(1));
+    view.missing
+        .is_empty()
+        .then_some(used_bytes.min(share as u64))
+}
+
 /// What each group holds; a volume that was never opened has nothing on any disk.
-async fn count(volume: &pb::Volume, context: &mut Context) -> Result<Vec<Told>> {
+async fn count(volume: &pb::Volume, metadata: &Metadata, daemons: &Daemons) -> Vec<Told> {
     let mut told = Vec::new();
     if !volume.opened_once {
-        return Ok(told);
+        return told;
     }
-    let nodes = context.metadata.nodes().await?;
-    let disks = context.metadata.disks().await?;
-    let daemons: BTreeMap<&[u8], &str> = disks
-        .iter()
-        .filter(|d| d.alive)
-        .filter_map(|d| {
-            let node = nodes.iter().find(|n| n.node_id == d.node_id)?;
-            Some((d.disk_id.as_slice(), node.admin_address.as_str()))
-        })
-        .collect();
     let deadline = Instant::now() + PATIENCE;
     for group in 0..volume.groups.len() {
-        told.push(of_group(&context.metadata, volume, group, &daemons, deadline).await);
+        told.push(of_group(metadata, volume, group, daemons, deadline).await);
     }
-    Ok(told)
+    told
 }
 
 /// What a group holds, by the first of its replicas that tells.
@@ -296,13 +315,13 @@ async fn of_group(
     metadata: &Metadata,
     volume: &pb::Volume,
     group: usize,
-    daemons: &BTreeMap<&[u8], &str>,
+    daemons: &Daemons,
     deadline: Instant,
 ) -> Told {
     let replicas = volume.groups[group].replicas.iter();
     let in_sync = replicas.filter(|r| r.state() == pb::ReplicaState::InSync);
     let there: Vec<(&[u8], &str)> = in_sync
-        .filter_map(|r| Some((r.disk_id.as_slice(), *daemons.get(r.disk_id.as_slice())?)))
+        .filter_map(|r| Some((r.disk_id.as_slice(), daemons.get(&r.disk_id)?.as_str())))
         .collect();
     let mut why = "no in-sync replica is online".to_owned();
     loop {

@@ -69,6 +69,8 @@ struct HistoryQuery {
 #[serde(default, deny_unknown_fields)]
 struct SpaceQuery {
     pool: Option<String>,
+    #[serde(deserialize_with = "query::number")]
+    limit: Option<u64>,
 }
 
 #[derive(Deserialize, Default)]
@@ -151,8 +153,8 @@ async fn get_view(cx: &Context, request: pb::GetViewRequest) -> Result<pb::View,
         }
         "v1/space" | "v1/usage" if awaits_reports(cx) => return Err(too_early().into()),
         "v1/space" => {
-            let SpaceQuery { pool } = query::parse(&request.query)?;
-            json(&cx.with_view(|_, view| usage::space(view, pool.as_deref()))?)?
+            let SpaceQuery { pool, limit } = query::parse(&request.query)?;
+            json(&cx.with_view(|_, view| usage::space(view, pool.as_deref(), limit))?)?
         }
         "v1/usage" => {
             let UsageQuery { by } = query::parse(&request.query)?;

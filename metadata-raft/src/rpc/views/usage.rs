@@ -11,8 +11,16 @@ use crate::leader::liveness::View;
 use crate::model::{Disk, no_such_pool};
 use crate::reports::Space;
 
+/// Volumes that `v1/space` lists.
+const USERS_DEFAULT: u64 = 20;
+const USERS_MAX: u64 = 5000;
+
 /// The space of all disks, or of those that a pool selects.
-pub(super) fn space(view: &View<'_>, pool: Option<&str>) -> Result<Space, Fault> {
+pub(super) fn space(
+    view: &View<'_>,
+    pool: Option<&str>,
+    limit: Option<u64>,
+) -> Result<Space, Fault> {
     let state = view.state;
     let find = |name| state.pool_by_name(name).ok_or_else(|| no_such_pool(name));
     let pool = pool.map(find).transpose()?;
@@ -20,7 +28,12 @@ pub(super) fn space(view: &View<'_>, pool: Option<&str>) -> Result<Space, Fault>
         let node = state.node(disk.node);
         pool.is_none_or(|pool| node.is_some_and(|node| pool.spec.selects(disk, node)))
     };
-    Ok(health::space::of(view, state.disks().filter(is_selected)))
+    let limit = limit.unwrap_or(USERS_DEFAULT).min(USERS_MAX) as usize;
+    Ok(health::space::of(
+        view,
+        state.disks().filter(is_selected),
+        limit,
+    ))
 }
 
 /// By a label; empty: only by pool.

@@ -34,6 +34,30 @@ fn named(events: &Value, name: &str) -> Vec<Value> {
     all.filter(|event| event["name"] == name).cloned().collect()
 }
 
+fn every_member_passes_the_user_on(cluster: &Cluster) {
+    for (member, n) in cluster.metadata().split(',').zip(0..) {
+        let mut create = cluster.command(&binary("ashlar"));
+        create.args([
+            "--metadata",
+            member,
+            "pool",
+            "create",
+            &format!("p{n}"),
+            "--replicas=1",
+        ]);
+        assert!(
+            create
+                .env("ASHLAR_AUDIT_USER", "oidc:a b\n")
+                .status()
+                .unwrap()
+                .success()
+        );
+    }
+    let mut requests = named(&cluster.json(&["events"]), "CreatePool");
+    requests.retain(|event| event["user"] == "oidc:a%20b%0A");
+    assert_eq!(requests.len(), 3);
+}
+
 #[test]
 fn events_outlive_their_leader_and_a_member_without_quorum_says_what_it_knew() {
     let cluster = cluster(3);
@@ -53,6 +77,7 @@ fn events_outlive_their_leader_and_a_member_without_quorum_says_what_it_knew() {
         named(&lines.collect(), name)
     };
     cluster.volume("v", "8MiB", 1);
+    every_member_passes_the_user_on(&cluster);
 
     for count in 1..=2 {
         let reaches = |outcome: &str| {
@@ -168,4 +193,30 @@ fn views_agree_on_a_full_disk_and_name_its_largest_user() {
         (repairs["replicas"].as_array()?.len() == 3).then_some(())
     });
     assert_views_agree(&cluster);
+}
+
+#[test]
+fn space_is_divided_between_volumes_and_snapshots_while_their_disks_respond() {
+    let cluster = cluster(1);
+    cluster.volume("v", "16MiB", 1);
+    let export = Export::start(&cluster, "v");
+    let mut client = NbdClient::connect_unix(export.socket(), "v").unwrap();
+    let mut write = |mebibytes: u64| {
+        (0..mebibytes).for_each(|n| client.write(n << 20, &vec![7; 1 << 20]).unwrap());
+        client.flush().unwrap();
+    };
+    write(8);
+    cluster.ok(&["snapshot", "create", "v", "--name", "s"]);
+    write(3);
+    let wait_parts = |expected: [u64; 3]| {
+        wait_until("the parts of the space", PATIENCE, || {
+            let space = cluster.json(&["--timeout", "2", "cluster", "space"]);
+            let parts = ["volume_bytes", "snapshot_bytes", "unmeasured_bytes"];
+            (parts.map(|part| space[part].as_u64().unwrap() >> 20) == expected).then_some(())
+        });
+    };
+    wait_parts([11, 3, 0]);
+    assert!(export.stop().success());
+    cluster.ok(&["dev", "kill", "daemon-1"]);
+    wait_parts([11, 0, 11]);
 }
