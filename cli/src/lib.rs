@@ -13,3 +13,15 @@ pub mod backup {
         Repository, Result, Silent, activity, error, gc, nbd, repository, verify,
     };
 }
+
+/// The text with which both binaries announce a dashboard's URLs.
+#[doc(hidden)]
+pub fn dashboard_invitation(url: &str, actions_url: Option<&str>) -> String {
+    match actions_url {
+        None => format!("{url}\nOpen this URL in a local browser. Press Ctrl-C to stop."),
+        Some(actions_url) => format!(
+            "{actions_url}\nOpen this URL in a local browser, and keep it secret: it acts as you. \
+             Press Ctrl-C to stop.\nRead-only: {url}"
+        ),
+    }
+}

@@ -4,15 +4,20 @@
 //! - The admin certificate stays in the cluster, and the CLI is of the cluster's own release.
 //! - It never chooses between several installations.
 
+mod dashboard;
+mod pod;
 mod restore;
 
-use std::collections::BTreeSet;
 use std::io::{self, IsTerminal as _};
 use std::os::unix::process::CommandExt as _;
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Command, ExitCode};
 
 use ashlar_platform::terminal;
-use serde_json::Value;
+
+use self::pod::{MEMBER, Pod, TOOLBOX, Target};
+
+/// An exit code and a message.
+type Failure = (u8, String);
 
 const HELP: &str = "\
 Run an `ashlar` command in the cluster that kubectl is connected to.
@@ -20,7 +25,8 @@ Run an `ashlar` command in the cluster that kubectl is connected to.
 Usage: kubectl ashlar [-n NAMESPACE] [--context NAME] [--kubeconfig FILE] COMMAND...
 
 `kubectl ashlar help` lists the commands. They run in a pod, so pass files as - on standard input.
-`kubectl ashlar restore --help` describes the restore of claims from their backups.";
+`kubectl ashlar restore --help` describes the restore of claims from their backups.
+`kubectl ashlar dashboard` serves the dashboard on this machine.";
 
 /// Options that kubectl gets, each with a value.
 const KUBECTL_OPTIONS: [&str; 4] = ["-n", "--namespace", "--context", "--kubeconfig"];
@@ -63,7 +69,7 @@ impl Arguments {
     }
 
     /// The component and container that can run the command.
-    fn target(&self) -> Result<(&'static str, &'static str), String> {
+    fn target(&self) -> Result<Target, String> {
         let (mut words, mut command) = (self.ashlar.iter().map(String::as_str), Vec::new());
         while let Some(word) = words.next() {
             if ASHLAR_OPTIONS.contains(&word) {
@@ -73,21 +79,18 @@ impl Arguments {
             }
         }
         match command.as_slice() {
-            [
-                local @ ("certs" | "dashboard" | "dev" | "doctor" | "support-bundle"),
-                ..,
-            ] => Err(format!(
+            [local @ ("certs" | "dev" | "doctor" | "support-bundle"), ..] => Err(format!(
                 "`{local}` works on this machine, not in a pod; run `ashlar {local}`"
             )),
             ["metadata", "backup", file] if *file != "-" => Err(format!(
                 "the file would stay in the pod; run `kubectl ashlar metadata backup - >{file}`"
             )),
-            ["restore", ..] => Err("put the options after `restore`".to_owned()),
-            ["backup", "claims" | "init", ..] => Ok(("metadata", "metadata-raft")),
+            [own @ ("dashboard" | "restore"), ..] => Err(format!("put the options after `{own}`")),
+            ["backup", "claims" | "init", ..] => Ok(MEMBER),
             ["backup", ..]
             | ["snapshot", "revert", ..]
-            | ["volume", "import" | "export" | "keys", ..] => Ok(("backup", "toolbox")),
-            _ => Ok(("metadata", "metadata-raft")),
+            | ["volume", "import" | "export" | "keys", ..] => Ok(TOOLBOX),
+            _ => Ok(MEMBER),
         }
     }
 
@@ -97,52 +100,18 @@ impl Arguments {
         command
     }
 
-    fn pods(&self, component: &str) -> Result<Value, String> {
-        let selector =
-            format!("app.kubernetes.io/name=ashlar,app.kubernetes.io/component={component}");
-        let mut command = self.kubectl();
-        command.args(["get", "pods", "--output=json", "--selector", &selector]);
-        command.args((!self.has_namespace).then_some("--all-namespaces"));
-        let output = command.stderr(Stdio::inherit()).output();
-        let output = output.map_err(|error| format!("cannot run kubectl: {error}"))?;
-        if !output.status.success() {
-            return Err("cannot list Ashlar's pods; if access is limited, add -n NAMESPACE".into());
-        }
-        serde_json::from_slice(&output.stdout).map_err(|e| format!("cannot read the pod list: {e}"))
+    /// kubectl without `--namespace`, which names Ashlar's.
+    fn unscoped_kubectl(&self) -> Command {
+        let options = self.kubectl.chunks(2);
+        let options = options.filter(|option| !matches!(&*option[0], "-n" | "--namespace"));
+        let mut command = Command::new("kubectl");
+        command.args(options.flatten());
+        command
     }
 }
 
-/// The namespace and name of a running pod, preferably a ready one.
-fn choose<'a>(pods: &'a Value, component: &str) -> Result<(&'a str, &'a str), String> {
-    let pods = pods["items"].as_array().map_or(&[][..], Vec::as_slice);
-    let field = |pod: &'a Value, name: &str| pod["metadata"][name].as_str().unwrap_or_default();
-    let namespaces: BTreeSet<_> = pods.iter().map(|pod| field(pod, "namespace")).collect();
-    if namespaces.len() > 1 {
-        let namespaces = Vec::from_iter(namespaces).join(", ");
-        return Err(format!(
-            "Ashlar is installed in several namespaces ({namespaces}); select one with -n"
-        ));
-    }
-    let is_ready = |pod: &Value| {
-        let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
-        pod["metadata"]["deletionTimestamp"].is_null()
-            && conditions.any(|c| c["type"] == "Ready" && c["status"] == "True")
-    };
-    let running = pods
-        .iter()
-        .filter(|pod| pod["status"]["phase"] == "Running");
-    match running.min_by_key(|pod| !is_ready(pod)) {
-        Some(pod) => Ok((field(pod, "namespace"), field(pod, "name"))),
-        None if component == "backup" => {
-            Err("no Ashlar backup pod is running; set the chart value backups.enabled".into())
-        }
-        None => Err("no Ashlar metadata pod is running; check the kubectl context".into()),
-    }
-}
-
-/// Replaces this process with `kubectl exec`, except for the help and `restore`. An error has its
-/// exit code.
-fn run() -> Result<(), (u8, String)> {
+/// Replaces this process with `kubectl exec`, except for the plugin's own commands.
+fn run() -> Result<(), Failure> {
     let usage = |message: String| (2, message);
     let words: Result<Vec<_>, _> = std::env::args_os()
         .skip(1)
@@ -160,33 +129,35 @@ fn run() -> Result<(), (u8, String)> {
     if arguments.ashlar[0] == "restore" {
         return restore::run(&arguments);
     }
-    let (component, container) = arguments.target().map_err(usage)?;
-    let pods = arguments.pods(component).map_err(|message| (1, message))?;
-    let (namespace, pod) = choose(&pods, component).map_err(|message| (1, message))?;
-    let mut command = arguments.kubectl();
-    command.args([
-        "exec",
-        "--namespace",
-        namespace,
-        pod,
-        "--container",
-        container,
-    ]);
-    // A terminal would corrupt redirected output, and `--stdin` would swallow a script's input.
-    if io::stdin().is_terminal() && io::stdout().is_terminal() {
-        command.args(["--stdin", "--tty"]);
-    } else if arguments
-        .ashlar
-        .iter()
-        .any(|word| word == "-" || word.ends_with("=-"))
-    {
-        command.arg("--stdin");
+    if arguments.ashlar[0] == "dashboard" {
+        return dashboard::run(&arguments);
     }
-    let error = command
-        .args(["--", "ashlar"])
-        .args(&arguments.ashlar)
-        .exec();
-    Err((1, format!("cannot run kubectl: {error}")))
+    let pod = Pod::find(&arguments, arguments.target().map_err(usage)?)?;
+    let names_stdin = |word: &String| word == "-" || word.ends_with("=-");
+    // A terminal would corrupt redirected output, and `--stdin` would swallow a script's input.
+    let options: &[&str] = if io::stdin().is_terminal() && io::stdout().is_terminal() {
+        &["--stdin", "--tty"]
+    } else if arguments.ashlar.iter().any(names_stdin) {
+        &["--stdin"]
+    } else {
+        &[]
+    };
+    Err(cannot_run(
+        pod.ashlar(options, &[]).args(&arguments.ashlar).exec(),
+    ))
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "for map_err")]
+fn cannot_run(error: io::Error) -> Failure {
+    (1, format!("cannot run kubectl: {error}"))
+}
+
+/// Runs a future that supervises child processes.
+fn block_on<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    runtime.map_err(cannot_run)?.block_on(future)
 }
 
 fn main() -> ExitCode {
@@ -202,8 +173,6 @@ fn main() -> ExitCode {
 #[cfg(test)]
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     fn parse(line: &str) -> Arguments {
@@ -228,24 +197,10 @@ mod tests {
             ("backup claims", Some("metadata")),
             ("snapshot revert monday", Some("backup")),
             ("metadata backup file", None),
-            ("dashboard", None),
+            ("doctor", None),
         ] {
-            let component = parse(line).target().ok().map(|target| target.0);
+            let component = parse(line).target().ok().map(|target| target.component);
             assert_eq!(component, expected, "{line}");
         }
-    }
-
-    #[test]
-    fn a_ready_pod_of_the_only_installation_is_chosen() {
-        let pod = |namespace: &str, name: &str, ready: &str| {
-            let status =
-                json!({ "phase": "Running", "conditions": [{ "type": "Ready", "status": ready }] });
-            json!({ "metadata": { "namespace": namespace, "name": name }, "status": status })
-        };
-        let pods = json!({ "items": [pod("a", "1", "False"), pod("a", "2", "True")] });
-        assert_eq!(choose(&pods, "metadata"), Ok(("a", "2")));
-        let pods = json!({ "items": [pod("a", "1", "True"), pod("b", "1", "True")] });
-        assert!(choose(&pods, "metadata").unwrap_err().contains("(a, b)"));
-        choose(&json!({ "items": [] }), "metadata").unwrap_err();
     }
 }

@@ -1,4 +1,4 @@
-//! `ashlar dashboard`: the cluster's web page on this machine, for whoever started the command.
+//! `ashlar dashboard`: the cluster's web page on this machine, for the user of the command.
 //!
 //! Invariants: it listens on loopback only, and tells nothing without the token that was drawn at the start; the cluster is asked
 //! as every other command asks it.
@@ -42,10 +42,11 @@ pub struct DashboardArgs {
     /// Also print a URL from which the page runs commands, with your certificate
     #[arg(long, conflicts_with = "print")]
     allow_actions: bool,
+    /// Stop at the end of standard input, because `kubectl exec` forwards no signals
+    #[arg(long, hide = true)]
+    until_eof: bool,
     #[arg(from_global)]
     dir: PathBuf,
-    #[arg(from_global)]
-    timeout: u64,
 }
 
 #[derive(Serialize)]
@@ -97,21 +98,12 @@ pub async fn run(args: &DashboardArgs, mut context: Context) -> Result<()> {
         url: url(&token),
         actions_url: runner.as_ref().map(|_| url(&actions_token)),
     };
-    let sentence = match &view.actions_url {
-        None => format!(
-            "{}\nOpen this URL in a local browser. Press Ctrl-C to stop.",
-            view.url
-        ),
-        Some(actions_url) => format!(
-            "{actions_url}\nOpen this URL in a local browser, and keep it secret: it acts as you. \
-             Press Ctrl-C to stop.\nRead-only: {}",
-            view.url
-        ),
-    };
+    let sentence = ashlar_cli::dashboard_invitation(&view.url, view.actions_url.as_deref());
     context.output.done(&view, &sentence)?;
-    let timeout = Duration::from_secs(args.timeout.max(1));
+    let timeout = context.metadata.timeout();
     tokio::select! {
         _ = tokio::signal::ctrl_c() => {}
+        () = end_of_input(), if args.until_eof => {}
         ended = serving => ended.context(listening)?,
         ended = Box::pin(answer(questions, &context.metadata, timeout)) => ended?,
     }
@@ -119,6 +111,16 @@ pub async fn run(args: &DashboardArgs, mut context: Context) -> Result<()> {
         runner.finish().await;
     }
     Ok(())
+}
+
+async fn end_of_input() {
+    let (open, closed) = oneshot::channel::<()>();
+    // A blocking task would keep the runtime from shutting down.
+    std::thread::spawn(move || {
+        let _ = io::copy(&mut io::stdin(), &mut io::sink());
+        drop(open);
+    });
+    let _ = closed.await;
 }
 
 /// The bound address, and a future that serves it until it is dropped.

@@ -7,12 +7,12 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::{ERROR, Result};
-use crate::{Arguments, choose};
+use crate::pod::{MEMBER, Pod};
+use crate::{Arguments, cannot_run};
 
 pub struct Cluster<'a> {
     arguments: &'a Arguments,
-    /// The namespace and name of a metadata pod.
-    pod: (String, String),
+    pod: Pod<'a>,
 }
 
 /// A string of an object; empty if it is absent.
@@ -36,53 +36,47 @@ pub fn full_name(object: &Value) -> String {
     format!("{namespace}/{}", name(object))
 }
 
+/// Runs kubectl, and returns its output. `verb` is for errors.
+fn run(verb: &str, command: &mut Command, input: &[u8]) -> Result<Vec<u8>> {
+    command.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut child = command.stderr(Stdio::piped()).spawn().map_err(cannot_run)?;
+    let stdin = child.stdin.take();
+    let output = std::thread::scope(|scope| {
+        // If this fails, so does kubectl.
+        scope.spawn(move || stdin.map(|mut stdin| stdin.write_all(input)));
+        child.wait_with_output()
+    });
+    let output = output.map_err(cannot_run)?;
+    if !output.status.success() {
+        let why = String::from_utf8_lossy(&output.stderr);
+        return Err((ERROR, format!("kubectl {verb} failed: {}", why.trim())));
+    }
+    Ok(output.stdout)
+}
+
+fn parse<T: DeserializeOwned>(output: &[u8]) -> Result<T> {
+    let invalid = |error| (ERROR, format!("cannot read kubectl's output: {error}"));
+    serde_json::from_slice(output).map_err(invalid)
+}
+
 impl<'a> Cluster<'a> {
     pub fn find(arguments: &'a Arguments) -> Result<Self> {
-        let pods = arguments.pods("metadata").map_err(|why| (ERROR, why))?;
-        let (namespace, pod) = choose(&pods, "metadata").map_err(|why| (ERROR, why))?;
-        Ok(Self {
-            arguments,
-            pod: (namespace.to_owned(), pod.to_owned()),
-        })
+        let pod = Pod::find(arguments, MEMBER)?;
+        Ok(Self { arguments, pod })
     }
 
-    /// Runs kubectl without `--namespace`, which names Ashlar's. Returns its output.
-    pub fn kubectl(&self, words: &[&str], input: &[u8]) -> Result<Vec<u8>> {
-        let failed = |error: std::io::Error| (ERROR, format!("cannot run kubectl: {error}"));
-        let options = self.arguments.kubectl.chunks(2);
-        let options = options.filter(|option| !matches!(&*option[0], "-n" | "--namespace"));
-        let mut child = Command::new("kubectl")
-            .args(options.flatten())
-            .args(words)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .map_err(failed)?;
-        let stdin = child.stdin.take();
-        let output = std::thread::scope(|scope| {
-            // If this fails, so does kubectl.
-            scope.spawn(move || stdin.map(|mut stdin| stdin.write_all(input)));
-            child.wait_with_output()
-        });
-        let output = output.map_err(failed)?;
-        if !output.status.success() {
-            let why = String::from_utf8_lossy(&output.stderr);
-            let message = format!("kubectl {} failed: {}", words[0], why.trim());
-            return Err((ERROR, message));
-        }
-        Ok(output.stdout)
-    }
-
-    fn json<T: DeserializeOwned>(&self, words: &[&str]) -> Result<T> {
-        let invalid = |error| (ERROR, format!("cannot read kubectl's output: {error}"));
-        serde_json::from_slice(&self.kubectl(words, b"")?).map_err(invalid)
+    fn kubectl(&self, words: &[&str], input: &[u8]) -> Result<Vec<u8>> {
+        run(
+            words[0],
+            self.arguments.unscoped_kubectl().args(words),
+            input,
+        )
     }
 
     /// The objects of a kind in all namespaces. `kind` may be followed by options.
     pub fn list(&self, kind: &[&str]) -> Result<Vec<Value>> {
         let words = [&["get", "--all-namespaces", "--output=json"], kind].concat();
-        Ok(array(&self.json::<Value>(&words)?["items"]).to_vec())
+        Ok(array(&parse::<Value>(&self.kubectl(&words, b"")?)?["items"]).to_vec())
     }
 
     /// Runs a kubectl command on objects, unless there are none.
@@ -97,9 +91,11 @@ impl<'a> Cluster<'a> {
 
     /// The JSON output of an `ashlar` command.
     pub fn ashlar<T: DeserializeOwned>(&self, command: &[&str]) -> Result<T> {
-        let (namespace, pod) = (self.pod.0.as_str(), self.pod.1.as_str());
-        let exec = ["exec", "--namespace", namespace, pod];
-        let ashlar = ["--container=metadata-raft", "--", "ashlar", "--output=json"];
-        self.json(&[&exec, &ashlar, command].concat())
+        let mut ashlar = self.pod.ashlar(&[], &[]);
+        parse(&run(
+            "exec",
+            ashlar.arg("--output=json").args(command),
+            b"",
+        )?)
     }
 }

@@ -17,10 +17,8 @@ use clap::Parser;
 
 use self::cluster::Cluster;
 use self::plan::Plan;
-use crate::Arguments;
+use crate::{Arguments, Failure};
 
-/// An exit code and a message.
-type Failure = (u8, String);
 type Result<T> = std::result::Result<T, Failure>;
 
 const ERROR: u8 = 1;
@@ -41,7 +39,7 @@ struct Options {
     /// Restore all claims
     #[arg(long, conflicts_with = "names")]
     all: bool,
-    /// Restore only claims whose volumes had these labels, such as team=a,env!=test
+    /// Restore only claims that had these labels, or whose volumes did, such as team=a,env!=test
     #[arg(short = 'l', long, value_parser = Selector::parse)]
     selector: Vec<Selector>,
     /// Leave out a namespace or a claim

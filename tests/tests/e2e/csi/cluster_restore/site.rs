@@ -22,8 +22,8 @@ const DRIVER: &str = "csi.ashlar.io";
 const KUBECTL: &str = r#"#!/bin/sh
 PATH=${PATH#*:}
 [ "$1" = exec ] || exec kubectl "$@"
-while [ "$1" != -- ]; do shift; done
-shift 2
+while [ "$1" != ashlar ]; do shift; done
+shift
 exec "$ASHLAR" --metadata "$MEMBERS" "$@"
 "#;
 
