@@ -58,6 +58,8 @@ use crate::rounds::repeat;
 const FAST: Duration = Duration::from_secs(2);
 /// Pause between the other rounds.
 const SLOW: Duration = Duration::from_secs(5);
+/// Longer than an election or a rolling update keeps the metadata cluster from responding.
+const UNKNOWN_AFTER: Duration = Duration::from_secs(30);
 
 /// Run Ashlar's Kubernetes operator.
 #[derive(Parser, Debug)]

@@ -15,7 +15,9 @@ use ashlar_kube::{Cache, delete_uid};
 use ashlar_platform::input::size;
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::metadata as pb;
-use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, Pod, PodSpec};
+use k8s_openapi::api::core::v1::{
+    ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod, PodSpec,
+};
 use kube::ResourceExt as _;
 use serde_json::json;
 
@@ -24,10 +26,8 @@ use crate::members::survey::claim_reference;
 use crate::resources::{API_VERSION, ReplicaStatus, StorageVolume, VolumeStatus, is_object_name};
 use crate::rounds::{Errors, repeat};
 use crate::status::{self, Condition};
-use crate::{SLOW, claims};
+use crate::{SLOW, UNKNOWN_AFTER, claims};
 
-/// Longer than an election or a rolling update keeps the metadata cluster from responding.
-const UNKNOWN_AFTER: Duration = Duration::from_secs(30);
 /// Pause between reports of the pods.
 const PODS_PAUSE: Duration = Duration::from_secs(15);
 
@@ -66,6 +66,7 @@ pub async fn run(cx: &Context) {
     let selector = cx.config.selector();
     let resources = Cache::watch(cx.api.own::<StorageVolume>(), &selector, |_| (), None);
     let pods = Cache::watch(cx.api.all::<Pod>(), "", keep_claims, None);
+    let claims = Cache::watch(cx.api.all(), "", claims::trim, None);
     let mut responded = Instant::now();
     let statuses = repeat("volumes", SLOW, async || {
         resources.ready().await;
@@ -74,7 +75,14 @@ pub async fn run(cx: &Context) {
         match listed.await {
             Ok((volumes, disks)) => {
                 responded = Instant::now();
-                publish(cx, &resources.objects(), &volumes, &disks).await
+                publish(
+                    cx,
+                    &resources.objects(),
+                    &claims.objects(),
+                    &volumes,
+                    &disks,
+                )
+                .await
             }
             Err(error) if responded.elapsed() < UNKNOWN_AFTER => Err(error),
             Err(error) => disclaim(cx, &resources.objects()).await.and(Err(error)),
@@ -90,10 +98,12 @@ pub async fn run(cx: &Context) {
 async fn publish(
     cx: &Context,
     resources: &[Arc<StorageVolume>],
+    claims: &[Arc<PersistentVolumeClaim>],
     volumes: &[pb::Volume],
     disks: &[pb::Disk],
 ) -> anyhow::Result<()> {
     let mut resources: BTreeMap<_, _> = resources.iter().map(|r| (name_of(&**r), &**r)).collect();
+    let claims: BTreeMap<_, _> = claims.iter().map(|c| (&c.metadata.uid, c)).collect();
     let disks: BTreeMap<_, _> = disks
         .iter()
         .map(|disk| (disk.disk_id.as_slice(), disk))
@@ -113,8 +123,8 @@ async fn publish(
             volume.health.clone().unwrap_or_default(),
         );
         let claim = bound_claim(&persistent, &volume.volume_id);
-        if let Some(claim) = claim.and_then(claim_text) {
-            let recorded = claims::record(cx, volume, &persistent[&volume.volume_id], &claim);
+        if let Some(claim) = claim.and_then(|claim| claims.get(&claim.uid)) {
+            let recorded = claims::record(cx, volume, &persistent[&volume.volume_id], claim);
             errors.note(name, recorded.await.map_err(Into::into));
         }
         // A new leader has its verdict within seconds.

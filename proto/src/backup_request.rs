@@ -13,3 +13,6 @@ pub const MARKER: &str = "VolumeSnapshot";
 
 /// Stands for the workers' default repository, in place of a URL.
 pub const DEFAULT_REPOSITORY: &str = "default";
+
+/// The most backups that one request for the history may measure.
+pub const MEASURED_MAX: usize = 100;

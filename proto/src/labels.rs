@@ -14,6 +14,12 @@ pub const CLAIM_ACCESS_MODES: &str = "ashlar.io/claim-access-modes";
 pub const CLAIM_VOLUME_MODE: &str = "ashlar.io/claim-volume-mode";
 /// The file system that its class requested.
 pub const CLAIM_FS_TYPE: &str = "ashlar.io/claim-fs-type";
+/// The bytes that the claim requests, if they are not whole blocks.
+pub const CLAIM_REQUEST: &str = "ashlar.io/claim-request";
+/// Followed by the key of a label of the claim.
+pub const CLAIM_LABEL_PREFIX: &str = "ashlar.io/claim-label/";
+/// Followed by the key of an annotation of the claim.
+pub const CLAIM_ANNOTATION_PREFIX: &str = "ashlar.io/claim-annotation/";
 /// `NAMESPACE/NAME` of the claim that a volume was last bound to. It overrides the claim that the
 /// volume was created for, but only on the volume that [`BOUND_VOLUME`] names.
 pub const BOUND_CLAIM: &str = "ashlar.io/bound-claim";
@@ -35,4 +41,14 @@ pub const UNDO: &str = "ashlar.io/undo";
 pub fn claim<'a>(label: impl Fn(&str) -> Option<&'a String>) -> Option<String> {
     let (namespace, name) = (label(CLAIM_NAMESPACE)?, label(CLAIM_NAME)?);
     Some(format!("{namespace}/{name}"))
+}
+
+/// The request of a claim that restores a volume of `size_bytes`: the value of [`CLAIM_REQUEST`] if
+/// it rounds up to that size, and otherwise the size.
+pub fn requested_bytes(label: Option<&String>, size_bytes: u64) -> u64 {
+    let block = crate::ids::BLOCK_SIZE as u64;
+    let recorded = label.and_then(|text| text.parse::<u64>().ok());
+    let fitting =
+        recorded.filter(|bytes| bytes.checked_next_multiple_of(block) == Some(size_bytes));
+    fitting.unwrap_or(size_bytes)
 }

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use ashlar_proto::backup_request::{MARKER, SOURCE_LABEL};
+use ashlar_proto::labels::CLAIM_REQUEST;
 use ashlar_proto::rpc::metadata::{self as pb, BackupAction};
 use uuid::Uuid;
 
@@ -141,6 +142,7 @@ async fn delete(repository: &Repository, id: Uuid) -> Result<()> {
 pub(super) fn info(manifest: &Manifest) -> pb::BackupInfo {
     let origin = &manifest.origin;
     let label = |name: &str| origin.labels.get(name);
+    let request = label(CLAIM_REQUEST).map(|bytes| (CLAIM_REQUEST.to_owned(), bytes.clone()));
     pb::BackupInfo {
         backup_id: manifest.backup_id.into(),
         snapshot_id: origin.snapshot_id.into(),
@@ -152,6 +154,7 @@ pub(super) fn info(manifest: &Manifest) -> pb::BackupInfo {
         claim: ashlar_proto::labels::claim(label).unwrap_or_default(),
         encrypted_volume: label("csi.ashlar.io/encryption").is_some(),
         cluster_id: origin.cluster_id.into(),
+        labels: request.into_iter().collect(),
         ..Default::default()
     }
 }

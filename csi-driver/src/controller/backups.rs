@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use ashlar_platform::os::random::request_id;
 use ashlar_proto::ids::SnapshotId;
+use ashlar_proto::labels::{CLAIM_REQUEST, requested_bytes};
 use ashlar_proto::rpc::metadata::{self as pb, BackupAction};
 use tonic::Status;
 
@@ -86,7 +87,11 @@ impl Backup {
         Ok(self.find(metadata).await?.map(|info| rpc::Snapshot {
             snapshot_id: self.handle(),
             source_volume_id: volume_id::format(&info.volume_id),
-            size_bytes: validate::signed(info.size_bytes),
+            // external-provisioner refuses a claim that requests less.
+            size_bytes: validate::signed(requested_bytes(
+                info.labels.get(CLAIM_REQUEST),
+                info.size_bytes,
+            )),
             creation_time: Some(timestamp(info.snapshot_unix_ms)),
             ready_to_use: true,
             ..rpc::Snapshot::default()

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use ashlar_proto::backup_request::MEASURED_MAX;
 use ashlar_proto::ids::SnapshotId;
 use ashlar_proto::rpc::metadata as pb;
 use tonic::Status;
@@ -13,7 +14,6 @@ use crate::model::Feature;
 
 /// Two labels and a slash.
 const CLAIM_BYTES_MAX: usize = 641;
-const MEASURED_MAX: usize = 100;
 
 pub(crate) async fn request_backup(
     cx: &Context,

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ashlar_platform::random::request_id;
+use ashlar_proto::backup_request::MEASURED_MAX;
 use ashlar_proto::rpc::metadata as pb;
 use clap::Args;
 use serde::Serialize;
@@ -16,8 +17,6 @@ use crate::output::{self, Column, cell, id_text};
 use crate::size;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The leader's limit for one request.
-const MEASURED_MAX: usize = 100;
 
 /// Arguments of `backup claims`.
 #[derive(Args, Debug)]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_platform::input::size::{self, Convention};
+use ashlar_platform::input::size::{self, Convention, quantity};
 use ashlar_proto::class_schedule::{BACKUP_LABEL, SNAPSHOT_LABEL};
 use serde_json::{Value, json};
 use tonic::Status;
@@ -104,16 +104,4 @@ fn patch(claim: &str, spec: &Value) -> String {
             &patch,
         ],
     )
-}
-
-/// An exact Kubernetes quantity.
-fn quantity(bytes: u64) -> String {
-    let units = [(40, "Ti"), (30, "Gi"), (20, "Mi"), (10, "Ki")];
-    match units
-        .iter()
-        .find(|(bits, _)| bytes > 0 && bytes.trailing_zeros() >= *bits)
-    {
-        Some((bits, unit)) => format!("{}{unit}", bytes >> bits),
-        None => bytes.to_string(),
-    }
 }

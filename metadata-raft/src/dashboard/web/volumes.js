@@ -66,7 +66,7 @@ export const volumes = {
     const rows = found.volumes.map((v) => {
       const a = v.activity;
       return [
-        [volumeLink(v), h("div", {}, v.claim), h("div", {}, tags(v.labels))],
+        [volumeLink(v), h("div", {}, v.claim), h("div", {}, tags(listedLabels(v.labels)))],
         [pill(v.health), soft(v.health_reason)],
         v.pool,
         bytes(v.size_bytes),
@@ -192,3 +192,11 @@ export const trash = {
     ];
   },
 };
+
+/**
+ * Omits the record of the claim, which only the volume's page shows.
+ * @param {Record<string, string>} labels
+ */
+function listedLabels(labels) {
+  return Object.fromEntries(Object.entries(labels).filter(([key]) => !/^ashlar\.io\/(claim|bound)-/.test(key)));
+}

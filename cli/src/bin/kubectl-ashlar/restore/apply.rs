@@ -9,6 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use ashlar_platform::input::size;
+use ashlar_proto::labels::{
+    CLAIM_ANNOTATION_PREFIX, CLAIM_LABEL_PREFIX, CLAIM_REQUEST, requested_bytes,
+};
 use serde_json::{Value, json};
 
 use super::cluster::{Cluster, array, full_name, name, text};
@@ -17,6 +20,10 @@ use super::{CONFLICT, Options, Result, TIMEOUT, say};
 
 /// The scheduler's signal to provision a claim of a class with `WaitForFirstConsumer`.
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+/// Helm adopts only objects that name the namespace of its release.
+const HELM_NAMESPACE: &str = "meta.helm.sh/release-namespace";
+/// With these, Argo CD would prune a copy as a stray object of the original's application.
+const TRACKING_LABELS: [&str; 2] = ["app.kubernetes.io/instance", "argocd.argoproj.io/instance"];
 const SNAPSHOT_GROUP: &str = "snapshot.storage.k8s.io";
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause between reports on the claims that are not bound yet.
@@ -45,17 +52,28 @@ pub fn run(cluster: &Cluster<'_>, options: &Options, plan: &Plan) -> Result<()> 
 
 fn claim(item: &Item, plan: &Plan) -> Value {
     let (namespace, name) = item.target.split_once('/').unwrap_or_default();
-    let annotations = json!({
-        BACKUP_ANNOTATION: item.backup.id,
-        UNTIL_ANNOTATION: plan.until_unix_ms.to_string(),
-    });
+    let backup = &item.backup;
+    let mut labels = backup.recorded(CLAIM_LABEL_PREFIX);
+    let mut annotations = backup.recorded(CLAIM_ANNOTATION_PREFIX);
+    if item.target != backup.claim {
+        labels.retain(|key, _| !TRACKING_LABELS.contains(&key.as_str()));
+        if let Some(owner) = annotations.get_mut(HELM_NAMESPACE) {
+            namespace.clone_into(owner);
+        }
+    }
+    annotations.insert(BACKUP_ANNOTATION.to_owned(), backup.id.clone());
+    annotations.insert(UNTIL_ANNOTATION.to_owned(), plan.until_unix_ms.to_string());
+    let request = size::quantity(requested_bytes(
+        backup.labels.get(CLAIM_REQUEST),
+        backup.size_bytes,
+    ));
     // A new name, because the objects of an earlier restore may still await their finalizers.
     let snapshot = format!("ashlar-restore-{}", uuid::Uuid::now_v7());
     let mut spec = json!({
         "storageClassName": item.class,
         "accessModes": item.access_modes,
         "volumeMode": item.volume_mode,
-        "resources": { "requests": { "storage": quantity(item.backup.size_bytes) } },
+        "resources": { "requests": { "storage": request } },
         "dataSource": { "apiGroup": SNAPSHOT_GROUP, "kind": "VolumeSnapshot", "name": snapshot },
     });
     if let Some(class) = &item.attributes_class {
@@ -64,14 +82,9 @@ fn claim(item: &Item, plan: &Plan) -> Value {
     json!({
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",
-        "metadata": { "namespace": namespace, "name": name, "annotations": annotations },
+        "metadata": { "namespace": namespace, "name": name, "labels": labels, "annotations": annotations },
         "spec": spec,
     })
-}
-
-/// Volumes are whole blocks of 4 KiB. The API server converts to the largest unit.
-fn quantity(bytes: u64) -> String {
-    format!("{}Ki", bytes.div_ceil(1024))
 }
 
 /// The VolumeSnapshots that claims name as their sources, and their contents.

@@ -30,6 +30,16 @@ pub struct Backup {
     pub labels: HashMap<String, String>,
 }
 
+impl Backup {
+    /// The labels or annotations of the claim, by their prefix among the volume's labels.
+    pub fn recorded(&self, prefix: &str) -> BTreeMap<String, String> {
+        let own = |(key, value): (&String, &String)| {
+            Some((key.strip_prefix(prefix)?.to_owned(), value.clone()))
+        };
+        self.labels.iter().filter_map(own).collect()
+    }
+}
+
 /// The chosen backups and the remarks on them, by claim.
 #[derive(Default)]
 pub struct Choice<'a> {

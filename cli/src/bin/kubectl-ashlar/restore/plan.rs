@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use ashlar_platform::input::size;
+use ashlar_proto::backup_request::MEASURED_MAX;
 use ashlar_proto::class_schedule::BACKUP_LABEL;
 use ashlar_proto::labels;
 use comfy_table::{Table, presets};
@@ -18,8 +19,6 @@ use super::{CONFLICT, NOT_FOUND, Options, Result, USAGE, format_time, is_named};
 pub const BACKUP_ANNOTATION: &str = "ashlar.io/restore-backup";
 /// Likewise: the time of the newest backup that the restore considered, in milliseconds.
 pub const UNTIL_ANNOTATION: &str = "ashlar.io/restore-until";
-/// Backup ids on one command line.
-const MEASURED_MAX: usize = 100;
 
 #[derive(Default)]
 pub struct Plan {
@@ -82,9 +81,11 @@ fn select<'a>(options: &Options, all: &'a [Backup]) -> Result<Vec<&'a Backup>> {
     }
     let is_selected = |backup: &&Backup| {
         let is_in = |names: &[String]| names.iter().any(|name| is_named(&backup.claim, name));
+        let mut labels = backup.labels.clone();
+        labels.extend(backup.recorded(labels::CLAIM_LABEL_PREFIX));
         (options.names.is_empty() || is_in(&options.names))
             && !is_in(&options.exclude)
-            && options.selector.iter().all(|s| s.matches(&backup.labels))
+            && options.selector.iter().all(|s| s.matches(&labels))
     };
     Ok(all.iter().filter(is_selected).collect())
 }
