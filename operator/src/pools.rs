@@ -6,6 +6,8 @@
 //! - `auto` lowers the replica count only of a pool without volumes.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Instant;
 
 use ashlar_kube::events::EventType;
 use ashlar_kube::objects::{name_of, node_of};
@@ -17,7 +19,6 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kube::Resource as _;
 use serde_json::{Value, json};
 
-use crate::SLOW;
 use crate::config::PoolValues;
 use crate::context::{Context, annotation, label};
 use crate::nodes::host_disk::STORAGE_LABEL;
@@ -26,6 +27,7 @@ use crate::rounds::{Errors, repeat};
 use crate::space::{self, Space};
 use crate::status::{self, Condition};
 use crate::volumes::persistent_volumes;
+use crate::{SLOW, UNKNOWN_AFTER};
 
 /// The chart values that were last seen.
 const VALUES: &str = "ashlar.io/chart-values";
@@ -37,10 +39,16 @@ const REPLICAS_DEFAULT: u32 = 3;
 
 pub async fn run(cx: &Context) {
     let resources = Cache::watch(cx.api.own::<StoragePool>(), "", |_| (), None);
+    let mut responded = Instant::now();
     repeat("pools", SLOW, async || {
         resources.ready().await;
         let resources = resources.objects();
-        let (pools, mut errors) = (cx.metadata.pools().await?, Errors::default());
+        let pools = cx.metadata.pools().await;
+        if pools.is_err() && responded.elapsed() >= UNKNOWN_AFTER {
+            disclaim(cx, &resources).await?;
+        }
+        let (pools, mut errors) = (pools?, Errors::default());
+        responded = Instant::now();
         let space = errors.note("space", Space::read(cx).await);
         let space = space.as_ref();
         for resource in &resources {
@@ -59,6 +67,19 @@ pub async fn run(cx: &Context) {
         errors.finish()
     })
     .await;
+}
+
+/// Marks the space of all pools as unknown.
+async fn disclaim(cx: &Context, resources: &[Arc<StoragePool>]) -> anyhow::Result<()> {
+    for resource in resources {
+        let mut new = resource.status().into_owned();
+        let unknown = status::conditions(&new.conditions, &[space::unknown()]);
+        new.conditions
+            .retain(|old| status::find(&unknown, &old.type_).is_none());
+        new.conditions.extend(unknown);
+        status::write(&cx.api.own(), &**resource, &new).await?;
+    }
+    Ok(())
 }
 
 fn spec_of(pool: &pb::Pool) -> PoolSpec {

@@ -55,14 +55,17 @@ impl Space {
     }
 }
 
+pub fn unknown() -> Condition {
+    Condition {
+        holds: None,
+        ..Condition::new(TYPE, false, "Unknown", "The cluster's health is unknown")
+    }
+}
+
 /// `space` is `None` if it could not be read.
 pub fn condition(space: Option<&Space>, pool: &pb::Pool) -> Condition {
     let Some(space) = space else {
-        let unknown = Condition::new(TYPE, false, "Unknown", "The cluster's health is unknown");
-        return Condition {
-            holds: None,
-            ..unknown
-        };
+        return unknown();
     };
     let is_full =
         |alert: &Alert| alert.name == "AshlarPoolFull" && alert.subjects.contains(&pool.name);

@@ -96,9 +96,13 @@ pub fn check_outages(
 }
 
 fn check_views(cluster: &Cluster, timeline: &Timeline) {
-    // A command that times out on a slow machine is no violation.
-    let found = views::disagreements(&|words| cluster.ashlar(words), false);
-    for disagreement in found.unwrap_or_default() {
+    let compare = || views::disagreements(&|words| cluster.ashlar(words), false);
+    // A command may time out on a slow machine, but not every time.
+    let found = match compare().or_else(|_| compare()).or_else(|_| compare()) {
+        Ok(found) => found,
+        Err(error) => return timeline.violation(format!("a view cannot be read: {error:#}")),
+    };
+    for disagreement in found {
         timeline.violation(format!("views disagree on {disagreement}"));
     }
 }

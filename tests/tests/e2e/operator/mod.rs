@@ -51,5 +51,6 @@ fn the_other_controllers_work_and_report_failures() {
         resources::a_claim_is_shown_and_reverted(&world);
         installation::a_failing_controller_shows_in_metrics(&world);
         installation::a_stuck_start_shows_in_metrics(&world);
+        resources::nothing_looks_healthy_without_the_metadata(&world);
     }
 }

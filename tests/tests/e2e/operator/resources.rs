@@ -49,6 +49,7 @@ pub fn a_claim_is_shown_and_reverted(world: &World) {
     world.swap_stamp(2);
     let volume = world.object("storagevolumes", "v", |v| v["status"]["health"] == "ok");
     assert_eq!(volume["status"]["replicas"][2]["state"], "InSync");
+    world.wait_views_agree();
     let id = &volume["status"]["id"];
     define_snapshots(world);
     bind_snapshot(
@@ -104,6 +105,20 @@ pub fn a_claim_is_shown_and_reverted(world: &World) {
         world.event("default", "VolumeDegraded")["involvedObject"]["name"],
         "data"
     );
+    world.wait_views_agree();
+}
+
+pub fn nothing_looks_healthy_without_the_metadata(world: &World) {
+    world.cluster.ok(&["dev", "kill", "metadata-1"]);
+    for (collection, name, type_) in [
+        ("storagevolumes", "v", "Healthy"),
+        ("storagenodes", "node-2", "Serving"),
+        ("storagepools", "default", "HasSpace"),
+    ] {
+        world.object(collection, name, |o| {
+            condition(o, type_)["status"] == "Unknown"
+        });
+    }
 }
 
 fn bind_claim(world: &World, volume: &Value) {

@@ -15,5 +15,6 @@ pub fn a_full_pool_is_reported(world: &World) {
             condition(pool, "HasSpace")["reason"] == reason
         });
         world.event("ashlar-system", event);
+        world.wait_views_agree();
     }
 }

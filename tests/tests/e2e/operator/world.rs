@@ -7,6 +7,7 @@ use std::time::Duration;
 use ashlar_tests::e2e::{
     Cluster, ClusterSpec, Export, Helper, Kubernetes, NbdClient, binary, wait_until,
 };
+use ashlar_tests::views::resource_disagreements;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use serde_json::{Value, json};
 
@@ -91,6 +92,20 @@ impl World {
         self.wait(&format!("{collection}/{name}"), || {
             self.api.get(collection, name).filter(&holds)
         })
+    }
+
+    /// Waits until the custom resources say what the CLI says.
+    pub fn wait_views_agree(&self) {
+        let mut last = Vec::new();
+        self.wait("agreement of the resources with the CLI", || {
+            let found = resource_disagreements(&|words| Ok(self.cluster.json(words)), &|kind| {
+                self.api.all(kind)
+            });
+            if std::mem::replace(&mut last, found.unwrap()) != last {
+                println!("disagreements: {last:#?}");
+            }
+            last.is_empty().then_some(())
+        });
     }
 
     pub fn event(&self, namespace: &str, reason: &str) -> Value {

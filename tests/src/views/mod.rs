@@ -1,13 +1,17 @@
-//! The oracle of views: no two commands or dashboard views may disagree on a fact.
+//! The oracle of views: no two commands, dashboard views or custom resources may disagree on a fact.
 //!
 //! Invariant: the views are read one after another, so only a disagreement that lasts through
 //! [`SAMPLES`] samples counts.
+
+mod resources;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::Result;
 use serde_json::{Value, json};
+
+pub use self::resources::resource_disagreements;
 
 const SAMPLES: usize = 8;
 const PAUSE: Duration = Duration::from_secs(1);
@@ -34,8 +38,14 @@ pub fn disagreements(ask: Ask<'_>, is_idle: bool) -> Result<Vec<String>> {
         now.retain(|fact, _| lasting.contains_key(fact));
         lasting = now;
     }
-    let described = lasting.iter().map(|(fact, said)| format!("{fact}: {said}"));
-    Ok(described.collect())
+    Ok(described(&lasting))
+}
+
+fn described(disputed: &BTreeMap<&str, String>) -> Vec<String> {
+    disputed
+        .iter()
+        .map(|(fact, said)| format!("{fact}: {said}"))
+        .collect()
 }
 
 fn rows(list: &Value) -> impl Iterator<Item = &Value> {
