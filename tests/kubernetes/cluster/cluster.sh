@@ -35,7 +35,7 @@ printf '%s\n' "User root" "IdentityFile $directory/ssh.key" "UserKnownHostsFile 
 find /sys/fs/cgroup -depth -type d -path '*/k8s.io*' -exec rmdir {} + 2>/dev/null || true
 echo 1 >/proc/sys/net/ipv4/ip_forward
 openssl genrsa -out accounts.key 2048 2>/dev/null
-echo "a-token-of-the-administrator,admin,admin,system:masters" >tokens
+echo "a-token-of-the-administrator,kubernetes-admin,admin,system:masters" >tokens
 run() {
     name=$1
     shift

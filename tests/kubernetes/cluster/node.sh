@@ -39,7 +39,7 @@ mount --rbind /sys sys
 mount --rbind /dev dev
 mount -t tmpfs run run
 mount --rbind "$tools" "./$tools"
-cp -a /etc/passwd /etc/group /etc/ld.so.* /etc/alternatives /etc/services /etc/protocols etc/
+cp -a /etc/passwd /etc/group /etc/ld.so.* /etc/alternatives /etc/services /etc/protocols /etc/netconfig etc/
 echo /bin/bash >etc/shells
 cp "$directory/ssh.key.pub" root/.ssh/authorized_keys
 # Upstream's cases use sudo if it exists, and this root has no configuration for it.

@@ -113,10 +113,13 @@ impl Cluster {
 
     /// Runs `kubectl ashlar`.
     pub fn plugin(&self, line: &str) -> String {
-        run(self
-            .tool("kubectl")
-            .arg("ashlar")
-            .args(line.split_whitespace()))
+        run(&mut self.plugin_command(line))
+    }
+
+    pub fn plugin_command(&self, line: &str) -> Command {
+        let mut command = self.tool("kubectl");
+        command.arg("ashlar").args(line.split_whitespace());
+        command
     }
 
     /// kubectl in the namespace of the workloads.

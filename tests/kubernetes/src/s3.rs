@@ -11,6 +11,15 @@ use crate::release::Release;
 const ADDRESS: &str = "10.77.0.1:9000";
 const SECRET: &str = "a-secret-for-tests";
 
+/// The chart values of a default repository there, with the Secret of [`create_secret`].
+pub const SETTINGS: [&str; 5] = [
+    "snapshots.enabled=true",
+    "backups.enabled=true",
+    "backups.secretName=backups",
+    "backups.repository=s3://bucket/claims",
+    "backups.repositoryKey=key",
+];
+
 pub fn serve(cluster: &Cluster) -> Background {
     let (data, attributes) = (cluster.path("s3/data"), cluster.path("s3/attributes"));
     std::fs::create_dir_all(data.join("bucket")).unwrap();

@@ -16,13 +16,7 @@ pub fn run(release: &Release<'_>) {
     let _server = s3::serve(cluster);
     install_prerequisites(cluster);
     s3::create_secret(release);
-    release.upgrade(&[
-        "snapshots.enabled=true",
-        "backups.enabled=true",
-        "backups.secretName=backups",
-        "backups.repository=s3://bucket/claims",
-        "backups.repositoryKey=key",
-    ]);
+    release.upgrade(&s3::SETTINGS);
     let backups = || -> Vec<Value> {
         let list = cluster.plugin("backup list --output=json --key-file=/etc/ashlar/backup/key");
         serde_json::from_str(&list).unwrap()

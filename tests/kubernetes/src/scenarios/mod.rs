@@ -3,7 +3,9 @@
 //! Times are printed, never asserted.
 
 mod backups;
+mod cluster_restore;
 mod container_nodes;
+mod dashboard;
 mod default_install;
 mod drain_guard;
 mod features;
@@ -11,6 +13,8 @@ mod manifest;
 mod many_nodes;
 mod mirroring;
 mod move_claim;
+mod nfs_repository;
+mod no_quorum;
 mod node_pool;
 mod outage;
 mod pod_failover;
@@ -47,6 +51,8 @@ pub enum Scenario {
     Snapshots,
     MoveClaim,
     Backups,
+    Dashboard,
+    NfsRepository,
     Mirroring,
     Uninstall,
     DrainGuard,
@@ -62,6 +68,7 @@ pub enum Scenario {
     ContainerNodes,
     Tutorial,
     Manifest,
+    ClusterRestore,
 }
 
 /// What a scenario starts from.
@@ -89,9 +96,11 @@ impl Scenario {
             | Self::ControlPlaneOutage
             | Self::DefaultNodes
             | Self::DrainAll => Setup::DefaultPool,
-            Self::DefaultInstall | Self::ContainerNodes | Self::Tutorial | Self::Manifest => {
-                Setup::NoRelease
-            }
+            Self::DefaultInstall
+            | Self::ContainerNodes
+            | Self::Tutorial
+            | Self::Manifest
+            | Self::ClusterRestore => Setup::NoRelease,
             _ => Setup::Mixed,
         }
     }
@@ -110,6 +119,8 @@ impl Scenario {
             Self::Snapshots => snapshots::run(release),
             Self::MoveClaim => move_claim::run(release),
             Self::Backups => backups::run(release),
+            Self::Dashboard => dashboard::run(release),
+            Self::NfsRepository => nfs_repository::run(release),
             Self::Mirroring => mirroring::run(release),
             Self::Uninstall => features::uninstall(release),
             Self::DrainGuard | Self::DefaultDrainGuard => drain_guard::run(release),
@@ -124,7 +135,15 @@ impl Scenario {
             Self::ContainerNodes => container_nodes::run(release),
             Self::Tutorial => tutorial::run(release),
             Self::Manifest => manifest::run(release),
+            Self::ClusterRestore => unreachable!("it opens its two clusters itself"),
         }
+    }
+
+    fn timed(self, run: impl FnOnce()) {
+        println!("{self:?}");
+        let start = Instant::now();
+        run();
+        println!("  passed in {:.0?}", start.elapsed());
     }
 }
 
@@ -153,6 +172,10 @@ pub fn run(open: impl Fn() -> Cluster, selected: &[Scenario]) {
     scenarios.retain(|scenario| selected.is_empty() || selected.contains(scenario));
     for group in scenarios.chunk_by(|a, b| a.setup() == b.setup() && a.setup() != Setup::NoRelease)
     {
+        if let [scenario @ Scenario::ClusterRestore] = group {
+            scenario.timed(|| cluster_restore::run(&open));
+            continue;
+        }
         let (cluster, setup) = (open(), group[0].setup());
         let release = setup.release(&cluster);
         for scenario in group {
@@ -160,10 +183,7 @@ pub fn run(open: impl Fn() -> Cluster, selected: &[Scenario]) {
                 release.delete_workloads();
                 release.wait_healthy();
             }
-            println!("{scenario:?}");
-            let start = Instant::now();
-            scenario.run(&release);
-            println!("  passed in {:.0?}", start.elapsed());
+            scenario.timed(|| scenario.run(&release));
         }
     }
     println!("{} passed, 0 failed", scenarios.len());
