@@ -35,7 +35,7 @@ pub(crate) use self::volume::{health_message, is_snapshot_unavailable, redundanc
 use crate::context::Context;
 use crate::dashboard::view::{Alert, ClusterHealth, HealthReport};
 use crate::leader::io_stats::IoStats;
-use crate::leader::liveness::View;
+use crate::leader::liveness::{GRACE, View};
 use crate::leader::onsets::Onsets;
 use crate::metrics;
 use crate::model::events::{Kind, Observation};
@@ -59,7 +59,12 @@ pub fn conditions(view: &View<'_>) -> Vec<Alert> {
 /// Whether this leader is too new to prove that anything is `ok`. It lasts seconds. A leader
 /// without a quorum gets no reports, and does not await any.
 pub(crate) fn awaits_reports(cx: &Context) -> bool {
-    cx.consensus.role().in_touch && cx.with_view(|_, view| view.awaits_reports())
+    let in_touch = cx.consensus.role().in_touch;
+    cx.with_view(|_, view| {
+        // Right after the election, the role does not show the quorum yet.
+        let is_elected = view.liveness.led_for(view.now) < GRACE;
+        (in_touch || is_elected) && view.awaits_reports()
+    })
 }
 
 /// Evaluates the cluster's health. Only the leader has the facts for it.

@@ -197,7 +197,7 @@ fn views_agree_on_a_full_disk_and_name_its_largest_user() {
 
 #[test]
 fn space_is_divided_between_volumes_and_snapshots_while_their_disks_respond() {
-    let cluster = cluster(1);
+    let cluster = cluster(3);
     cluster.volume("v", "16MiB", 1);
     let export = Export::start(&cluster, "v");
     let mut client = NbdClient::connect_unix(export.socket(), "v").unwrap();
@@ -217,6 +217,12 @@ fn space_is_divided_between_volumes_and_snapshots_while_their_disks_respond() {
     };
     wait_parts([11, 3, 0]);
     assert!(export.stop().success());
+
+    // The request waits through the election, so it is among the new leader's first.
+    cluster.ok(&["dev", "kill", &format!("metadata-{}", cluster.leader())]);
+    let space = cluster.json(&["--timeout", "90", "cluster", "space"]);
+    assert_eq!(space["volume_bytes"], 11 << 20, "{space}");
+
     cluster.ok(&["dev", "kill", "daemon-1"]);
     wait_parts([11, 0, 11]);
 }
