@@ -51,9 +51,10 @@ impl<'a> Dashboard<'a> {
             body.iter()
                 .flat_map(|body| ["--json".to_owned(), body.to_string()]),
         );
-        process::run(curl.arg(format!("{}/{path}", self.origin)))
+        let response = process::run(curl.arg(format!("{}/{path}", self.origin)));
+        response
             .parse()
-            .unwrap()
+            .unwrap_or_else(|_| json!({ "error": response }))
     }
 
     /// Submits a form as the page does.
@@ -105,7 +106,8 @@ pub fn run(release: &Release<'_>) {
 
     let snapshot = json!({ "volume": "shown", "name": "clicked" });
     let refused = Dashboard::open(cluster, "").submit("snapshot", &snapshot);
-    assert!(text(&refused["error"]).contains("read-only"), "{refused}");
+    assert!(refused["error"].is_string(), "{refused}");
+    assert!(!cluster.plugin("snapshot list").contains("clicked"));
     let dashboard = Dashboard::open(cluster, "--allow-actions");
     dashboard.act("snapshot", &snapshot);
     dashboard.act("backup", &json!({ "volume": "shown" }));

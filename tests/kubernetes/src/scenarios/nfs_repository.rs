@@ -20,7 +20,7 @@ pub fn run(release: &Release<'_>) {
     release.upgrade(&[
         "snapshots.enabled=true,backups.enabled=true",
         &format!("backups.nfs.server={SERVER},backups.nfs.path=/backups"),
-        "backups.repository=file:///mnt/backups/ashlar,backups.repositoryKey=",
+        "backups.repository=file:///mnt/backups/ashlar",
         // Only the workers have an NFS client.
         &format!(r"backups.nodeSelector.kubernetes\.io/hostname={DISKLESS_WORKER}"),
     ]);
@@ -39,7 +39,8 @@ pub fn run(release: &Release<'_>) {
     kubectl.finish("delete volumesnapshots --all");
     kubectl.finish("delete volumesnapshotcontents --all");
     release.upgrade(&[
-        "backups.enabled=false,backups.repository=,backups.nfs.server=,backups.nfs.path=",
+        "backups.enabled=false,backups.repository=,backups.repositoryKey=",
+        "backups.nfs.server=,backups.nfs.path=",
     ]);
     wait_until("the end of the mounts", || {
         release.pods("backup").is_empty().then_some(())
