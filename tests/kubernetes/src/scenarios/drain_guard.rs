@@ -70,7 +70,9 @@ pub fn run(release: &Release<'_>) {
 /// The operator leaves a node whose drain it approves. Then all nodes are cordoned and drained.
 pub fn drain_all(release: &Release<'_>) {
     let (cluster, kubectl) = (release.cluster, release.cluster.kubectl());
-    let nodes: Vec<_> = release.pods("storage").iter().map(Node::of).collect();
+    let mut nodes: Vec<_> = release.pods("storage").iter().map(Node::of).collect();
+    // Pods outlive their deleted node for about a minute.
+    nodes.retain(|node| !kubectl.get(&format!("node/{node}")).is_null());
     let wait_guarded = || {
         for node in &nodes {
             release.wait_condition(*node, "Guarded", "Guarded");
