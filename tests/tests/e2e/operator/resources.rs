@@ -113,7 +113,7 @@ pub fn nothing_looks_healthy_without_the_metadata(world: &World) {
     for (collection, name, type_) in [
         ("storagevolumes", "v", "Healthy"),
         ("storagenodes", "node-2", "Serving"),
-        ("storagepools", "default", "HasSpace"),
+        ("storagepools", "fast", "HasSpace"),
     ] {
         world.object(collection, name, |o| {
             condition(o, type_)["status"] == "Unknown"
