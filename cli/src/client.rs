@@ -20,7 +20,7 @@ use serde::de::DeserializeOwned;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
 
-use crate::error::{CliError, Context as _, Result};
+use crate::error::{CliError, Context as _, Kind, Result};
 use crate::quorum;
 
 /// Longest time for a TCP connection to one endpoint.
@@ -38,6 +38,9 @@ const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The part of an error that says that no member served the request.
 pub const UNAVAILABLE: &str = " is unavailable: ";
+
+/// Released leaders report a missing view and a missing volume with one code, and only this differs.
+const UNKNOWN_VIEW: &str = "unknown view; ";
 
 /// A [`FailoverClient`] with the CLI's retry policy and error type.
 #[derive(Debug)]
@@ -378,8 +381,25 @@ impl Metadata {
         })
     }
 
-    /// A view of the dashboard (docs/operations/dashboard.md).
+    /// A view that this release has (docs/operations/dashboard.md). It is a conflict if the leader lacks it.
     pub async fn view<T: DeserializeOwned>(
+        &mut self,
+        name: &str,
+        query: &[(&str, &str)],
+    ) -> Result<T> {
+        self.any_view(name, query).await.map_err(|error| {
+            if error.kind != Kind::NotFound || !error.message.contains(UNKNOWN_VIEW) {
+                return error;
+            }
+            CliError::conflict(format!(
+                "cannot show the cluster's {name}: the metadata leader runs an older release"
+            ))
+            .hint("finish the upgrade; `ashlar cluster status` shows each member's release")
+        })
+    }
+
+    /// A view by a name that may be wrong.
+    pub(crate) async fn any_view<T: DeserializeOwned>(
         &mut self,
         name: &str,
         query: &[(&str, &str)],
@@ -425,7 +445,7 @@ fn awaits_verdict(volume: &pb::Volume) -> bool {
 
 /// "Not found" says how to see what there is.
 fn with_list_hint(error: CliError, noun: &str) -> CliError {
-    if error.kind == crate::error::Kind::NotFound && error.hint.is_none() {
+    if error.kind == Kind::NotFound && error.hint.is_none() {
         return error.hint(format!(
             "run `ashlar {noun} list` to see the existing {noun}s"
         ));

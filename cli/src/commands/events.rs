@@ -143,7 +143,7 @@ async fn fetch(
 }
 
 async fn follow(args: &EventsArgs, context: &mut Context, mut found: Events) -> Result<()> {
-    let (mut revision, mut is_stale) = (0, false);
+    let (mut revision, mut is_stale, mut warned) = (0, false, None);
     loop {
         for event in found.events.iter().rev() {
             let at = event.ended_unix_ms.unwrap_or(event.last_unix_ms);
@@ -155,11 +155,17 @@ async fn follow(args: &EventsArgs, context: &mut Context, mut found: Events) -> 
         revision = found.revision.max(if is_stale { revision } else { 0 });
         tokio::time::sleep(FOLLOW_PERIOD).await;
         found = match fetch(context, &args.query(Some(revision), ALL), &mut is_stale).await {
-            Err(error) if error.kind == Kind::Unavailable => {
-                terminal::report("warning", &format!("{}; still trying", error.message));
+            // During an upgrade, a member of the older release may lead again.
+            Err(error) if matches!(error.kind, Kind::Unavailable | Kind::Conflict) => {
+                if warned.replace(error.kind) != Some(error.kind) {
+                    terminal::report("warning", &format!("{}; still trying", error.message));
+                }
                 Events::default()
             }
-            result => result?,
+            result => {
+                warned = None;
+                result?
+            }
         };
     }
 }

@@ -192,7 +192,7 @@ async fn print(path: &str, context: &mut Context) -> Result<()> {
         .iter()
         .map(|(key, value)| (&**key, &**value))
         .collect();
-    let view: serde_json::Value = context.metadata.view(name, &query).await?;
+    let view: serde_json::Value = context.metadata.any_view(name, &query).await?;
     context.output.done(&view, &format!("{view:#}"))
 }
 

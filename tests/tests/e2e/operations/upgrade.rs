@@ -5,6 +5,7 @@
 //! level 1, which debug builds allow.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
+use std::fs::File;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -14,13 +15,14 @@ use std::time::Duration;
 
 use ashlar_platform::level::LEVEL;
 use ashlar_platform::testing::skipped;
-use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, NbdClient, binary, wait_until};
+use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, Helper, NbdClient, binary, wait_until};
 use serde_json::Value;
 
 const LIMIT: Duration = Duration::from_secs(90);
 const BLOCKS: u64 = 512;
 /// They go back to the older release, and forth again: the others may be newer by then.
 const GO_BACK: [&str; 2] = ["metadata-3", "daemon-2"];
+const OLDER_LEADER: &str = "the metadata leader runs an older release";
 
 /// An earlier release.
 struct Release {
@@ -263,6 +265,64 @@ fn the_previous_release_is_upgraded_under_io() {
         Some(old) => upgrade_under_io(&old),
         None => skipped("needs ASHLAR_PREVIOUS_PROGRAMS"),
     }
+}
+
+#[test]
+fn events_wait_for_a_leader_of_this_release_and_are_kept_once_the_level_rises() {
+    let Some(old) = &Release::previous() else {
+        return skipped("needs ASHLAR_PREVIOUS_PROGRAMS");
+    };
+    let cluster = older_cluster(old);
+    for words in [&["events"][..], &["cluster", "space"]] {
+        let refusal = String::from_utf8(cluster.ashlar(words).stderr).unwrap();
+        assert!(refusal.contains(OLDER_LEADER), "{refusal}");
+    }
+    let restart = |processes: &[String], by: Option<&Release>| {
+        for process in processes {
+            cluster.ok(&["dev", "kill", process]);
+            match by {
+                Some(old) => start_older(old, &cluster, process),
+                None => _ = cluster.ok(&["dev", "start", process]),
+            }
+            cluster.leader();
+        }
+    };
+    let processes = processes();
+    let (members, daemons) = processes.split_at(3);
+    restart(members, None);
+    let stream = cluster.scratch("stream");
+    let output = File::create(&stream).unwrap();
+    let mut follow = cluster.command(&binary("ashlar"));
+    follow.args(["--metadata", &cluster.metadata(), "events", "--follow"]);
+    follow.stderr(output.try_clone().unwrap()).stdout(output);
+    let _follower = Helper(follow.spawn().unwrap());
+    let wait_for_line = |part: &str| {
+        wait_until(part, LIMIT, || {
+            let text = std::fs::read_to_string(&stream).unwrap();
+            text.contains(part).then_some(())
+        });
+    };
+    wait_for_line("LeaderElected");
+    restart(members, Some(old));
+    wait_for_line(OLDER_LEADER);
+
+    let created = || -> Vec<Value> {
+        let events = cluster.json(&["events", "--kind", "request"]);
+        let events = events.as_array().unwrap().iter();
+        let created = events.filter(|event| event["name"] == "CreateVolume");
+        created.map(|event| event["object"].clone()).collect()
+    };
+    restart(members, None);
+    cluster.volume("early", "8MiB", 3);
+    assert_eq!(created(), ["volume early"]);
+    assert_eq!(level(&cluster), old.level);
+    restart(daemons, None);
+    cluster.wait_feature_level();
+    cluster.volume("late", "8MiB", 3);
+    // At this level the cursor passes only committed events.
+    wait_for_line("volume late");
+    restart(members, None);
+    assert_eq!(created(), ["volume early", "volume late"]);
 }
 
 fn upgrade_under_io(old: &Release) {
