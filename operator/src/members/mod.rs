@@ -19,7 +19,6 @@ use ashlar_kube::events::EventType;
 use ashlar_kube::objects::{is_deleting, name_of, node_is_ready, node_of, uid_of};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
-use kube::Resource as _;
 use serde_json::json;
 
 use self::plan::Step;
@@ -197,10 +196,8 @@ async fn begin_move(
         seat.ordinal
     );
     tracing::info!("{note}");
-    if let Some(pod) = &seat.pod {
-        cx.events
-            .send(pod.object_ref(&()), EventType::Normal, "MemberMoving", note);
-    }
+    let pod = seat.pod_reference(cx.api.namespace());
+    cx.events.send(pod, EventType::Normal, "MemberMoving", note);
     Ok(())
 }
 

@@ -25,6 +25,7 @@ pub struct Survey {
 /// The objects of one member.
 pub struct Seat {
     pub ordinal: usize,
+    pub pod_name: String,
     pub claim_name: String,
     pub pod: Option<Arc<Pod>>,
     pub claim: Option<Arc<PersistentVolumeClaim>>,
@@ -53,6 +54,18 @@ fn affinity(volume: &PersistentVolume) -> Option<&NodeSelector> {
 }
 
 impl Seat {
+    /// Names the member's pod, even between its eviction and its replacement.
+    pub fn pod_reference(&self, namespace: &str) -> ObjectReference {
+        ObjectReference {
+            api_version: Some("v1".to_owned()),
+            kind: Some("Pod".to_owned()),
+            namespace: Some(namespace.to_owned()),
+            name: Some(self.pod_name.clone()),
+            uid: self.pod.as_ref().and_then(|pod| pod.metadata.uid.clone()),
+            ..ObjectReference::default()
+        }
+    }
+
     /// The volume that the claim is bound to.
     pub fn bound(&self) -> Option<&Arc<PersistentVolume>> {
         let name = self.claim.as_ref()?.spec.as_ref()?.volume_name.as_deref()?;
@@ -143,6 +156,7 @@ impl Survey {
                 claim: claim.cloned(),
                 needs_directory: claim.is_some_and(needs_directory),
                 volumes: volumes.iter().filter(names_claim).cloned().collect(),
+                pod_name,
                 claim_name,
             }
         };

@@ -18,6 +18,11 @@ pub fn running_pod(world: &World, component: &str, node: &str) -> Value {
     })
 }
 
+pub fn scale_members(world: &World, replicas: u32) {
+    let change = json!({ "spec": { "replicas": replicas } });
+    world.api.patch("statefulsets", "ashlar-metadata", &change);
+}
+
 pub fn members_get_directories(world: &World) {
     world.api.install(&["metadata"]);
     for node in ["node-1", "node-2", "node-3"] {
@@ -66,12 +71,22 @@ pub fn a_drained_member_moves(world: &World) {
     world.wait("the member's eviction", || {
         api.evict(name(&member)).then_some(())
     });
+    // The move may begin before the StatefulSet has replaced the pod. Hold that state.
+    scale_members(world, 2);
+    world.wait("the StatefulSet to shrink", || {
+        let set = api.get("statefulsets", "ashlar-metadata")?;
+        let is_seen = set["status"]["observedGeneration"] == set["metadata"]["generation"];
+        (is_seen && api.get("pods", name(&member)).is_none()).then_some(())
+    });
     add_node(api, 4);
+    let event = world.event_with("ashlar-system", "MemberMoving", "is drained");
+    assert_eq!(event["involvedObject"]["kind"], "Pod");
+    assert_eq!(event["involvedObject"]["name"], name(&member));
+    scale_members(world, 3);
     assert_eq!(
         name(&running_pod(world, "metadata", "node-4")),
         name(&member)
     );
-    world.event("ashlar-system", "MemberMoving");
     world.wait("the old volume to go", || {
         (api.all("persistentvolumes").len() == 3).then_some(())
     });

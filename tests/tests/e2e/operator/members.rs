@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::drains::{members_get_directories, pods_of, running_pod};
+use super::drains::{members_get_directories, pods_of, running_pod, scale_members};
 use super::world::{World, add_node, condition, name};
 
 pub fn a_default_class_of_ashlar_strands_no_member(world: &World) {
@@ -17,14 +17,7 @@ pub fn a_default_class_of_ashlar_strands_no_member(world: &World) {
     members_get_directories(world);
 
     // The pods and claims go, as with their namespace, and the volumes stay.
-    let scale = |replicas: u32| {
-        api.patch(
-            "statefulsets",
-            "ashlar-metadata",
-            &json!({ "spec": { "replicas": replicas } }),
-        );
-    };
-    scale(0);
+    scale_members(world, 0);
     world.wait("the members to go", || {
         pods_of(world, "metadata").is_empty().then_some(())
     });
@@ -35,7 +28,7 @@ pub fn a_default_class_of_ashlar_strands_no_member(world: &World) {
     world.wait("the claims to go", || {
         api.all("persistentvolumeclaims").is_empty().then_some(())
     });
-    scale(3);
+    scale_members(world, 3);
     for old in &claims {
         let new = world.object("persistentvolumeclaims", name(old), |claim| {
             claim["status"]["phase"] == "Bound"
@@ -61,8 +54,13 @@ pub fn a_member_leaves_a_tainted_node(world: &World) {
         .api
         .remove("pods", name(&running_pod(world, "metadata", "node-4")));
     world.event("default", "MemberDown");
+    let pending = world.wait("a member's pod without a node", || {
+        let mut pods = pods_of(world, "metadata").into_iter();
+        pods.find(|pod| pod["spec"]["nodeName"].is_null())
+    });
     add_node(&world.api, 5);
     running_pod(world, "metadata", "node-5");
     running_pod(world, "drain-guard", "node-5");
-    world.event_with("ashlar-system", "MemberMoving", "a taint");
+    let event = world.event_with("ashlar-system", "MemberMoving", "a taint");
+    assert_eq!(event["involvedObject"]["uid"], pending["metadata"]["uid"]);
 }
