@@ -313,7 +313,9 @@ pub fn delete_uid(object: &impl Object) -> DeleteParams {
 }
 
 /// Runs a request under the time limit. Boxed, as `kube`'s futures are large.
-fn limited<T>(request: impl Future<Output = kube::Result<T>>) -> impl Future<Output = Result<T>> {
+pub(crate) fn limited<T>(
+    request: impl Future<Output = kube::Result<T>>,
+) -> impl Future<Output = Result<T>> {
     let request = Box::pin(request);
     async {
         match tokio::time::timeout(TIMEOUT, request).await {

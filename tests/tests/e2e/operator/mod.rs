@@ -5,6 +5,7 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 mod drains;
+mod events;
 mod guards;
 mod installation;
 mod members;
