@@ -1,5 +1,6 @@
-# The defaults of release 0.3.0. `helm upgrade --reuse-values` renders this chart with them in place of its own.
+# The defaults of release 0.4.0. `helm upgrade --reuse-values` renders this chart with them in place of its own.
 fullnameOverride: ''
+ioBackend: auto
 logLevel: info
 logFormat: text
 traces: {endpoint: '', share: 1}
@@ -23,6 +24,7 @@ certificates:
   hostDirectory: ''
 operator:
   drainGuard: true
+  refuseUnguardedCordon: true
   resources:
     requests: {cpu: 10m, memory: 64Mi}
   nodeSelector: {}
@@ -83,7 +85,7 @@ storage:
   tolerations: []
   nodeAffinity: {}
   podAnnotations: {karpenter.sh/do-not-disrupt: 'true'}
-pool: {create: true, name: main, replicas: auto, failureDomain: node}
+pool: {create: true, name: main, replicas: auto, failureDomain: node, spreadZones: auto}
 nbdClient:
   stateDir: /var/lib/ashlar/nbd
   runDir: /run/ashlar
@@ -144,6 +146,7 @@ csi:
     snapshotMetadata: {image: 'csi-snapshot-metadata:v1.1.0'}
     registrar: {image: 'csi-node-driver-registrar:v2.17.0'}
     livenessprobe: {image: 'livenessprobe:v2.19.0'}
+defaultStorageClass: ''
 storageClasses:
 - name: ashlar
   default: false
@@ -165,6 +168,8 @@ backups:
   secretName: ''
   repository: ''
   repositoryKey: ''
+  nfs: {server: '', path: ''}
+  claimName: ''
   storeOptions: {}
   verifyPeriod: ''
   snapshotClass: {name: ashlar-backup, deletionPolicy: Retain}
