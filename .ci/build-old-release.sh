@@ -1,39 +1,49 @@
 #!/bin/sh
 # Builds the binaries of an earlier release. Quick when they exist.
-# Usage: .ci/build-old-release.sh DIRECTORY [debug|release [COMMIT]]
-#   debug: the first release, unoptimized, for the upgrade test
-#   release: the previous release or COMMIT, with its own profile, for benchmarks and the upgrade test
+# Usage: .ci/build-old-release.sh DIRECTORY debug|release [RELEASE]
+#   debug: unoptimized, for the upgrade tests
+#   release: with its own profile, for benchmarks and the long upgrade test
+#   RELEASE: 0.1, 0.2 or 0.3 (default: the previous release)
 set -eu
-destination=$(realpath -m "${1:?usage: build-old-release.sh DIRECTORY [debug|release [COMMIT]]}")
+usage="usage: build-old-release.sh DIRECTORY debug|release [0.1|0.2|0.3]"
+destination=$(realpath -m "${1:?$usage}")
+profile=${2:?$usage}
 cd "$(dirname "$0")/.."
-profile=${2:-debug}
-case $profile in
-debug)
-    commit=e1278642
-    stamp=$commit
-    export RUSTC_WRAPPER="$PWD/.ci/unoptimized-rustc.sh"
-    set --
-    ;;
-release)
-    commit=${3:-6a73cdcb}
-    stamp=$commit-release
-    set -- --release
-    ;;
-*) echo "unknown profile $profile: use debug or release" >&2; exit 2 ;;
+. .ci/releases.sh
+. .ci/build-env.sh
+case ${3:-previous} in
+0.1) commit=$release_0_1 ;;
+0.2) commit=$release_0_2 ;;
+0.3) commit=$release_0_3 ;;
+previous) commit=$previous_release ;;
+*) echo "$usage" >&2; exit 2 ;;
 esac
+binaries="ashlar metadata-raft nbd-client storage-daemon"
 
-[ "$(cat "$destination/.stamp" 2>/dev/null)" != "$stamp" ] || exit 0
-if ! git cat-file -e "$commit^{commit}"; then
-    echo "cannot build the earlier release: commit $commit is missing; run git fetch --unshallow" >&2
-    exit 1
-fi
+[ "$(cat "$destination/.stamp" 2>/dev/null)" != "$commit-$profile" ] || exit 0
 source=$(mktemp -d)
 trap 'rm -rf "$source"' EXIT
-git archive "$commit" | tar -x -C "$source"
-CARGO_INCREMENTAL=0 cargo build "$@" --locked --manifest-path "$source/Cargo.toml" --target-dir "$source/target" \
-    -p ashlar-cli -p metadata-raft -p nbd-client -p storage-daemon
+extract_release "$commit" "$source"
+target=$source/target
+case $profile in
+debug)
+    # Only the previous release has nearly the same third-party crates.
+    if [ "$commit" = "$previous_release" ]; then
+        target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+    else
+        export RUSTC_WRAPPER="$PWD/.ci/unoptimized-rustc.sh"
+    fi
+    # shellcheck disable=SC2086 # a list of names
+    build_unoptimized "$source" "$target" $binaries
+    ;;
+release)
+    cargo build --release --locked --manifest-path "$source/Cargo.toml" --target-dir "$target" \
+        -p ashlar-cli -p metadata-raft -p nbd-client -p storage-daemon
+    ;;
+*) echo "$usage" >&2; exit 2 ;;
+esac
 mkdir -p "$destination"
-for name in ashlar metadata-raft nbd-client storage-daemon; do
-    cp "$source/target/$profile/$name" "$destination"
+for name in $binaries; do
+    cp "$target/$profile/$name" "$destination"
 done
-echo "$stamp" >"$destination/.stamp"
+echo "$commit-$profile" >"$destination/.stamp"
