@@ -1,48 +1,56 @@
 #!/bin/sh
-# `make check-api`: fails if code that compiled against a library of the previous release may no longer compile.
+# `make check-api`: fails if code that compiled against a library of the previous release may no longer compile, or if
+# a public item is not in the list.
+# Usage: .ci/check-api.sh [--full | --record]
+#   --full: also runs cargo-semver-checks, and compiles the previous release's benchmarks and simulator with these libraries
+#   --record: rewrites the list first
 set -eu
 cd "$(dirname "$0")/.."
-release=6a73cdcb
-version=0.47.0
+. .ci/releases.sh
+mode=${1:-}
+case $mode in "" | --full | --record) ;; *) echo "usage: $0 [--full | --record]" >&2 && exit 2 ;; esac
+list=.config/public-items.txt
+semver_checks=cargo-semver-checks@0.47.0
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
-tools=$target/semver-checks
+work=$target/api
+source=$(mktemp -d)
+trap 'rm -rf "$source"' EXIT
 export CARGO_INCREMENTAL=0
 
-# describe SOURCE DESTINATION: writes rustdoc's JSON of every library. Both trees share third-party crates.
+# describe SOURCE DESTINATION: writes rustdoc's JSON of the product's libraries. Both trees share third-party crates.
 describe() {
     rm -rf "$target"/doc/*.json "$2"
     RUSTDOC=$PWD/.ci/json-rustdoc.sh cargo doc --quiet --locked --workspace --lib --no-deps \
         --manifest-path "$1/Cargo.toml" --target-dir "$target"
-    .ci/product_api.py "$target/doc" "$2"
+    .ci/product_api.py collect "$target/doc" "$2"
 }
 
-if ! git cat-file -e "$release^{commit}"; then
-    echo "cannot check the API: commit $release is missing; run git fetch --unshallow" >&2
-    exit 1
+released=$work/$previous_release-$({ rustc --version && cat .ci/json-rustdoc.sh .ci/product_api.py; } | cksum | cut -d ' ' -f 1)
+if [ ! -d "$released" ]; then
+    mkdir "$source/released"
+    extract_release $previous_release "$source/released"
+    describe "$source/released" "$released.new"
+    mv "$released.new" "$released"
 fi
-# Cargo would take the two trees for one.
-if git show $release:Cargo.toml | grep -qxF "$(grep '^version = ' Cargo.toml)"; then
-    echo "cannot check the API: this is the version of the previous release; raise it in Cargo.toml" >&2
-    exit 1
-fi
-# Its manifest asks for optimized dependencies, which take longer to build than they save.
-RUSTC_WRAPPER=$PWD/.ci/unoptimized-rustc.sh \
-    cargo install --quiet --locked --debug --root "$tools" "cargo-semver-checks@$version"
-baseline=$tools/$release-$(rustc --version | cut -d ' ' -f 2)
-if [ ! -d "$baseline" ]; then
-    source=$(mktemp -d)
-    trap 'rm -rf "$source"' EXIT
-    git archive $release | tar -x -C "$source"
-    describe "$source" "$baseline.new"
-    mv "$baseline.new" "$baseline"
-fi
-describe . "$tools/current"
-
+describe . "$work/current"
+[ "$mode" != --record ] || .ci/product_api.py list "$work/current" >$list
 status=0
-for released in "$baseline"/*.json; do
-    basename "$released" .json
+.ci/product_api.py check "$released" "$work/current" $list || status=1
+[ "$mode" = --full ] || exit $status
+
+# Its manifest asks for optimized dependencies, which take longer to build than they save.
+RUSTC_WRAPPER=$PWD/.ci/unoptimized-rustc.sh cargo install --quiet --locked --debug --root "$work" $semver_checks
+for library in "$released"/*.json; do
+    basename "$library" .json
     # Before 1.0, Cargo would allow any break in a new minor version.
-    "$tools/bin/cargo-semver-checks" semver-checks --release-type minor --baseline-rustdoc "$released" \
-        --current-rustdoc "$tools/current/${released##*/}" || status=1
+    "$work/bin/cargo-semver-checks" semver-checks --release-type minor --baseline-rustdoc "$library" \
+        --current-rustdoc "$work/current/${library##*/}" || status=1
 done
+
+# The release's manifests may name other dependencies, so the lock file may change.
+mkdir "$source/mixed"
+git ls-files -z -- . ':!bench' ':!tests' | tar --null --files-from - -c | tar -x --touch -C "$source/mixed"
+git archive $previous_release bench tests | tar -x --touch -C "$source/mixed"
+cargo check --quiet --manifest-path "$source/mixed/Cargo.toml" --target-dir "$work/mixed" \
+    -p ashlar-bench -p ashlar-tests || status=1
 exit $status

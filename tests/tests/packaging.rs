@@ -1,4 +1,5 @@
-//! The Helm chart, the container images and the generated references, checked against the binaries.
+//! The Helm chart, the container images and the generated references, checked against the binaries;
+//! and the API check.
 
 use std::process::Command;
 
@@ -49,4 +50,9 @@ fn images() {
 #[test]
 fn generated_references_are_current() {
     check("generate_reference.py", &["--check"]);
+}
+
+#[test]
+fn api_check_reports_each_kind_of_break() {
+    check("product_api_test.py", &[]);
 }
