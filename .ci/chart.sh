@@ -6,7 +6,7 @@ set -eu
 cd "$(dirname "$0")/.."
 programs=${1:-${CARGO_TARGET_DIR:-target}/debug}
 chart=charts/ashlar
-# Helm built from its module does not know a current version of Kubernetes by itself.
+# Without a cluster, Helm would assume the version that it was built for.
 version=1.36.3
 schemas=${CARGO_TARGET_DIR:-target}/chart/schemas
 passed=0

@@ -23,7 +23,6 @@ flock 9
 
 # name         package                                  version
 tools='
-helm           helm.sh/helm/v3/cmd/helm                 v3.22.1
 kubeconform    github.com/yannh/kubeconform/cmd/kubeconform  v0.8.0
 versitygw      github.com/versity/versitygw/cmd/versitygw  v1.8.0
 csi-sanity     github.com/kubernetes-csi/csi-test/v5/cmd/csi-sanity  v5.6.0
@@ -47,6 +46,10 @@ failures=$directory/.failed
 # Prebuilt, so they need no go command.
 if is_wanted control-plane; then
     .ci/install-control-plane.sh "$directory" || echo control-plane >>"$failures"
+fi
+if is_wanted helm; then
+    { .ci/install-conda.sh "$directory/helm-package" kubernetes-helm=3.19.0 &&
+        ln -sf helm-package/bin/helm "$directory/helm"; } || echo helm >>"$failures"
 fi
 if is_wanted vault; then
     .ci/install-conda.sh "$directory/hashicorp" vault=1.21.4 || echo vault >>"$failures"
