@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use rustix::thread::{CpuSet, LinkNameSpaceType, move_into_link_name_space, sched_getaffinity};
 
 use super::tools::{have, run_ok, wait_until};
 use super::watchdog::Watchdog;
@@ -22,7 +22,7 @@ pub const KERNEL: &str = "/usr/bin/linux.uml";
 pub const HOST_ADDRESS: &str = "10.77.0.1";
 /// Programs that nodes need on the host.
 pub const PROGRAMS: &[&str] = &[
-    KERNEL, "busybox", "ip", "insmod", "unshare", "nsenter", "pgrep",
+    KERNEL, "busybox", "ip", "insmod", "unshare", "nsenter", "pgrep", "taskset",
 ];
 
 /// The emulator for [`Kernel::Debian`].
@@ -163,6 +163,15 @@ fn preloaded(share: &Path) -> Option<PathBuf> {
     Some(library)
 }
 
+/// The CPU for a node. User-mode Linux switches between host processes at each system call, which
+/// costs a quarter less on one CPU.
+fn cpu_of(number: u32) -> usize {
+    let allowed = sched_getaffinity(None).expect("the CPU affinity");
+    let mut cpus = (0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu));
+    let position = (std::process::id() + number) % allowed.count();
+    cpus.nth(position as usize).expect("a CPU")
+}
+
 /// Adds user-mode Linux to a command, up to further kernel parameters.
 fn add_user_mode(command: &mut Command, number: u32, share: &Path, init: &Path) {
     std::fs::create_dir_all(share.join("uml")).expect("share");
@@ -170,6 +179,7 @@ fn add_user_mode(command: &mut Command, number: u32, share: &Path, init: &Path) 
         command.env("LD_PRELOAD", library);
     }
     command
+        .args(["taskset", "--cpu-list", &cpu_of(number).to_string()])
         .args([KERNEL, "mem=1G", "root=/dev/root", "rootfstype=hostfs"])
         .args([
             "rootflags=/",
