@@ -11,6 +11,9 @@ BUILD = $(CARGO) build --release --locked $(SHIPPED) -p ashlar-bench
 CLUSTER = $(TARGET)/debug/ashlar-kubernetes --tools "$$(.ci/install-go-tools.sh --directory)" --programs $(BIN) --directory $(TARGET)/kubernetes
 # Ceph is absent on a machine without apt.
 CONTENDERS = --baseline $(TARGET)/baseline $$([ ! -d $(TARGET)/ceph ] || echo --ceph $(TARGET)/ceph)
+# Named together with test-system, these goals share its build and its pass of the test runner.
+MERGED = $(if $(filter test-system,$(MAKECMDGOALS)),$(filter test check-api,$(MAKECMDGOALS)))
+unless_merged = $(if $(filter $@,$(MERGED)),true,$(1))
 
 .DEFAULT_GOAL := help
 .PHONY: help build install uninstall deb release publish test-arm64 demo check check-api audit test test-system test-long docs sim fuzz chaos kubernetes conformance kubernetes-setup bench bench-quick bench-setup bench-counts bench-disks bench-csi bench-backups images fmt clean-dev
@@ -52,18 +55,18 @@ demo: ## Run fio on a replicated volume while killing a daemon and the metadata 
 check: ## Check formatting, lints, types, workflows and the licences of dependencies
 	@.ci/lint.sh
 
-check-api: ## Check every library's Rust API against the previous release
-	@.ci/check-api.sh
+check-api: ## Check every library's Rust API against the previous release and the list of public items
+	@$(call unless_merged,.ci/check-api.sh)
 
 audit: ## Check the dependencies against the RustSec database; needs the internet
 	@.ci/install-dev-tools.sh
 	@$(TARGET)/dev-tools/bin/cargo-deny --locked check advisories
 
 test: ## Run unit tests, simulator seeds and each feature's main path; FILTER=text selects tests
-	@.ci/test.sh $(FILTER)
+	@$(call unless_merged,.ci/test.sh $(FILTER))
 
 test-system: ## Run the other tests of CI: faults, kernels, Kubernetes APIs and packaging; needs root
-	@.ci/test.sh --system $(FILTER)
+	@.ci/test.sh --system $(addprefix --with-,$(MERGED)) $(FILTER)
 
 test-long: ## Run every test at full length, with chaos, fuzzing, an upgrade and Kubernetes; needs root
 	@.ci/test.sh --long $(FILTER)
@@ -108,7 +111,7 @@ bench-setup: build
 bench-counts: build ## Count the instructions per request, against release 0.2.0; needs micromamba
 	@.ci/install-tools.sh
 	@.ci/install-conda.sh $(TARGET)/valgrind valgrind=3.27
-	@.ci/build-old-release.sh $(TARGET)/counts-baseline release cb8b4488
+	@.ci/build-old-release.sh $(TARGET)/counts-baseline release 0.2
 	@$(BIN)/ashlar-bench counts --baseline $(TARGET)/counts-baseline --valgrind $(TARGET)/valgrind/bin
 
 bench-disks: bench-setup ## Run fio, etcd's disk test and pgbench on modelled disks; needs root

@@ -1,14 +1,22 @@
 #!/bin/bash
 # `make test`, `make test-system` and `make test-long`: set-up, build, then cargo-nextest.
-# Usage: .ci/test.sh [--system | --long] [FILTER...]    a filter selects among the tests of all suites
+# Usage: .ci/test.sh [--system [--with-test] [--with-check-api] | --long] [FILTER...]
+#   --with-TARGET also does what that make target does. A filter selects among the tests of all suites.
 # Under CI=true, a test that is skipped for a missing tool is a failure.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 . .ci/build-env.sh
 
-suite=quick profile=default
-case ${1:-} in --system | --long) suite=${1#--} && shift ;; esac
+suite=quick profile=default with_quick=false with_api=false
+while [[ ${1:-} =~ ^--(system|long|with-test|with-check-api)$ ]]; do
+    case $1 in
+    --with-test) with_quick=true ;;
+    --with-check-api) with_api=true ;;
+    *) suite=${1#--} ;;
+    esac
+    shift
+done
 if [ "$suite" = long ] || [ "${ASHLAR_LONG:-}" = true ]; then
     suite=long profile=long
     export ASHLAR_LONG=true
@@ -26,8 +34,7 @@ target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 PATH=$target/dev-tools/bin:$PATH:/usr/sbin:/sbin
 export ASHLAR_SKIPPED_LOG=$target/skipped-tests
 : >"$ASHLAR_SKIPPED_LOG"
-summary=
-failed=0
+. .ci/steps.sh
 
 # The name is short because unix sockets are created below it. PostgreSQL uses it as another user.
 TMPDIR=$(mktemp -d -p "$TMPDIR" ash.XXX)
@@ -41,13 +48,14 @@ group_nice=$(awk '{ print $NF }' /proc/self/autogroup 2>/dev/null || true)
 
 finish() {
     local status=$?
+    stop_background_step
     set_group_nice "$group_nice"
     # The watchdog of a killed test may not have stopped its cluster yet, and needs these files to do so.
     for cluster in "$TMPDIR"/ashlar-e2e-*/dev; do
         [ ! -d "$cluster" ] || "$target/debug/ashlar" --dir "$cluster" dev down --purge || true
     done
     rm -rf --one-file-system "$TMPDIR" || true
-    printf '\n%s' "$summary"
+    print_steps
     if [ -s "$ASHLAR_SKIPPED_LOG" ]; then
         echo "NOT EVERYTHING WAS TESTED:"
         sort -u "$ASHLAR_SKIPPED_LOG"
@@ -63,15 +71,6 @@ END
 }
 trap finish EXIT
 
-# step NAME COMMAND...: runs the command and records its result. Later steps still run.
-step() {
-    local name=$1 start=$SECONDS result=passed
-    shift
-    echo "== $name"
-    "$@" || result=FAILED failed=1
-    printf -v summary '%s%-16s %s %5d s\n' "$summary" "$name" $result $((SECONDS - start))
-}
-
 set_up() {
     if [ "$suite" = quick ]; then
         .ci/install-tools.sh test && .ci/install-nextest.sh
@@ -81,16 +80,26 @@ set_up() {
         .ci/kubernetes-schemas.sh "$target/chart/schemas"
 }
 
-nextest() { test_cargo nextest run --workspace --locked --config-file "$target/nextest.toml" "$@"; }
+# With these two files nextest does not run Cargo, whose lock a background step may hold.
+built=(--binaries-metadata "$target/nextest-binaries.json" --cargo-metadata "$target/nextest-cargo.json")
+nextest() { cargo nextest run "${built[@]}" --config-file "$target/nextest.toml" "$@"; }
 build() { test_cargo build --workspace --locked --bins --tests; }
+list_binaries() {
+    test_cargo nextest list --workspace --locked --list-type binaries-only --message-format json >"${built[1]}" &&
+        cargo metadata --locked --no-deps --format-version 1 >"${built[3]}"
+}
 
-# The two excluded crates turn on the test features. Cargo keeps the output of a workspace wrapper
-# apart from that of other builds, and shares the third-party crates.
 build_without_test_features() {
     local binaries=(ashlar ashlar-operator csi-driver metadata-raft nbd-client storage-daemon)
-    CARGO_INCREMENTAL=0 RUSTC_WORKSPACE_WRAPPER=$PWD/.ci/unoptimized-rustc.sh cargo build --locked \
-        --workspace --exclude ashlar-tests --exclude ashlar-fuzz "${binaries[@]/#/--bin=}" &&
+    build_unoptimized . "$target" "${binaries[@]}" &&
         mkdir -p "$target/smoke" && ln -f "${binaries[@]/#/$target/debug/}" "$target/smoke"
+}
+
+# build_release VARIABLE DIRECTORY PROFILE [RELEASE]: unless the variable already names binaries.
+build_release() {
+    [ -z "${!1:-}" ] || return 0
+    export "$1=$target/$2"
+    step "$2" .ci/build-old-release.sh "$target/$2" "${@:3}"
 }
 
 # smoke DIRECTORY
@@ -112,27 +121,27 @@ scale_test_groups() {
 }
 
 print_timings() {
-    test_cargo nextest show-config test-groups --workspace --locked --profile $profile --color never 2>/dev/null |
+    cargo nextest show-config test-groups "${built[@]}" --profile $profile --color never 2>/dev/null |
         .ci/test_timings.py "$target/nextest/$profile/junit.xml"
 }
 
 free_gib() { echo $(($(df --output=avail --block-size=1G "$TMPDIR" | tail -n 1))); }
 
-step set-up set_up
-if [ $profile = long ]; then
-    export ASHLAR_OLD_PROGRAMS=${ASHLAR_OLD_PROGRAMS:-$target/old-release}
-    [ "$ASHLAR_OLD_PROGRAMS" != "$target/old-release" ] ||
-        step old-release .ci/build-old-release.sh "$ASHLAR_OLD_PROGRAMS"
-    export ASHLAR_PREVIOUS_PROGRAMS=${ASHLAR_PREVIOUS_PROGRAMS:-$target/baseline}
-    [ "$ASHLAR_PREVIOUS_PROGRAMS" != "$target/baseline" ] ||
-        step previous-release .ci/build-old-release.sh "$ASHLAR_PREVIOUS_PROGRAMS" release
-fi
-if [ $# -eq 0 ] && [ "$suite" != quick ]; then
-    [ "$suite" != long ] || step lint .ci/lint.sh
-    step build-smoke build_without_test_features
-fi
+background_step set-up set_up
+case $suite in
+system) build_release ASHLAR_PREVIOUS_PROGRAMS previous-release debug ;;
+long)
+    build_release ASHLAR_OLD_PROGRAMS old-release debug 0.1
+    build_release ASHLAR_0_3_PROGRAMS release-0.3 debug 0.3
+    build_release ASHLAR_PREVIOUS_PROGRAMS baseline release
+    ;;
+esac
+[ $# -gt 0 ] || [ "$suite" = quick ] || step build-smoke build_without_test_features
 step build build
+wait_for_background_step
+[ $# -gt 0 ] || [ "$suite" != long ] || step lint .ci/lint.sh
 [ $failed = 0 ] || exit
+list_binaries
 scale_test_groups
 set_group_nice $((group_nice - 7))
 
@@ -147,18 +156,20 @@ quick)
     exit
     ;;
 system) selected="not ($quick)" ;;
-long) selected="all()" ;;
 esac
+[ "$suite" != long ] && ! $with_quick || selected="all()"
 step doc-tests test_cargo test --workspace --locked --doc --no-fail-fast --quiet
-step smoke smoke "$target/smoke"
+! $with_api || background_step api at_idle_priority .ci/check-api.sh
 step tests nextest --profile $profile --filterset "$selected"
 print_timings || true
+step smoke smoke "$target/smoke"
+wait_for_background_step
 [ $profile = long ] || exit 0
 
 ASHLAR_NODE_KERNEL=6.12 step linux-6.12 nextest --profile long --test-threads 1 kernel::devices::
 ASHLAR_IO_BACKEND=epoll step epoll nextest --profile long data::chaos:: data::crashes:: kernel::devices:: \
     kernel::discards:: a_hung_disk
 AT_ONCE=$(nproc) step fuzz .ci/fuzz.sh run
-step api env -u CARGO_PROFILE_DEV_OPT_LEVEL .ci/check-api.sh
+step api .ci/check-api.sh --full
 step kubernetes make kubernetes
 step smoke-release smoke "$target/release"

@@ -5,7 +5,11 @@ on:
 permissions: { contents: read }
 concurrency: { group: "test-${{ github.ref }}", cancel-in-progress: true }
 jobs:
-  test:
+  make:
+    strategy:
+      fail-fast: false
+      # The targets of .ci/run.
+      matrix: { target: [check, test, test-system, check-api] }
     runs-on: ${{ vars.RUNNER || 'ubuntu-24.04' }}
     timeout-minutes: 90
     container: { image: "rust:1.95-bookworm", options: --privileged --init --shm-size=8g }
@@ -13,13 +17,13 @@ jobs:
       - uses: actions/checkout@v5
         with: { fetch-depth: 0, persist-credentials: false }
       - uses: ./.github/actions/toolchains
-      - run: .ci/run
-  api:
-    runs-on: ${{ vars.RUNNER || 'ubuntu-24.04' }}
-    timeout-minutes: 30
-    container: { image: "rust:1.95-bookworm", options: --privileged --init --shm-size=8g }
-    steps:
-      - uses: actions/checkout@v5
-        with: { fetch-depth: 0, persist-credentials: false }
-      - uses: ./.github/actions/toolchains
-      - run: make check-api
+      - uses: actions/cache@v4
+        with:
+          path: |
+            /usr/local/cargo/registry
+            target
+          key: ${{ matrix.target }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.ci/*.sh', '.github/workflows/test.yml') }}
+          restore-keys: ${{ matrix.target }}-
+      # Cargo compares modification times, and the cache may be newer than the checkout.
+      - run: cargo clean --workspace
+      - run: make ${{ matrix.target }}

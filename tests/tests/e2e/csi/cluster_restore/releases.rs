@@ -1,4 +1,5 @@
-//! The record of claims and its search beside the previous release, in `ASHLAR_PREVIOUS_PROGRAMS`.
+//! The record of claims and its search beside an earlier release: 0.3.0, which does not know them,
+//! in a long run, and otherwise the previous one.
 
 use std::path::{Path, PathBuf};
 
@@ -10,7 +11,8 @@ use super::site::{LIMIT, text};
 
 #[test]
 fn the_previous_release_shares_backups_and_never_makes_a_claim_empty() {
-    let previous = std::env::var_os("ASHLAR_PREVIOUS_PROGRAMS");
+    let previous = std::env::var_os("ASHLAR_0_3_PROGRAMS");
+    let previous = previous.or_else(|| std::env::var_os("ASHLAR_PREVIOUS_PROGRAMS"));
     let previous = previous.map_or_else(|| binary("ashlar"), |d| PathBuf::from(d).join("ashlar"));
     let cluster = Cluster::up(ClusterSpec {
         members: 1,
