@@ -5,6 +5,7 @@ use prost::Message as _;
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [
         "proto/metadata.proto",
+        "proto/control.proto",
         "proto/daemon.proto",
         "proto/mirror.proto",
         "proto/node.proto",

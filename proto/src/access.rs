@@ -248,6 +248,7 @@ pub const PROCEDURES: &[Procedure] = &[
     reads("ashlar.metadata.v1.Metadata/ReportPods", ADMINS),
     reads("ashlar.metadata.v1.Metadata/PollFreezes", USERS),
     reads("ashlar.metadata.v1.BackupKeyRecord/Merge", MEMBERS),
+    changes("ashlar.control.v1.Upgrade/Finalize", ADMINS),
     reads("ashlar.raft.v1.Raft/AppendEntries", MEMBERS),
     reads("ashlar.raft.v1.Raft/Vote", MEMBERS),
     reads("ashlar.raft.v1.Raft/TransferLeader", MEMBERS),
@@ -323,7 +324,8 @@ mod tests {
                     listed.len()
                 );
             };
-            if name.contains(".Metadata/") || name.contains(".StorageDaemon/") {
+            let with_ids = [".Metadata/", ".StorageDaemon/", "ashlar.control."];
+            if with_ids.iter().any(|part| name.contains(part)) {
                 assert_eq!(
                     one.changes, *has_request_id,
                     "{name}: does it change something?"
@@ -354,6 +356,7 @@ mod tests {
                 "Disk",
                 "DeleteVolume",
                 "PromoteReplica",
+                "Finalize",
             ];
             if procedure.changes && administrates.iter().any(|a| name.contains(a)) {
                 assert!(!roles.contains(&Role::Client), "{name}");

@@ -21,6 +21,8 @@ pub mod placement;
 pub mod replica_list;
 pub mod scrub;
 pub mod ticket;
+#[doc(hidden)]
+pub mod unstable;
 pub mod volume;
 pub mod weight;
 pub mod wire;
