@@ -252,6 +252,16 @@ def check_io_backend() -> None:
     expect("objects without seccomp", [key for key, o in release.items() if "Unconfined" in json.dumps(o)], [])
 
 
+def check_hold() -> None:
+    plain, held = render(upgrade=True), render("upgrade.holdFeatureLevel=true", upgrade=True)
+    # The hooks of an upgrade and of a rollback stay as they are.
+    changed = [key for key in held if held[key] != plain.get(key)]
+    expect("objects that the hold changes", changed, [("StatefulSet", "ashlar-metadata")])
+    before, after = (pod(release, "StatefulSet", "metadata")["containers"][0] for release in (plain, held))
+    expect("arguments, which an older image must know", after["args"], before["args"])
+    expect("the hold", after["env"], [*before["env"], {"name": "ASHLAR_HOLD_FEATURE_LEVEL", "value": "true"}])
+
+
 def check_overlay_networks() -> None:
     enabled = "networkPolicies.enabled=true,networkPolicies.nodeCIDRs={10.0.0.0/8},metadata.port=7000"
     release, cilium = render(enabled), ("CiliumNetworkPolicy", "ashlar-nodes")
@@ -270,6 +280,7 @@ for check in (
     check_pod_failover, check_shares, check_hooks, check_disks, check_accounts, check_network_policies,
     check_scheduling, check_backups, check_threads, check_memory, check_operator, check_node_flags,
     check_platforms, check_default_class, check_io_backend, check_overlay_networks, check_repository_volume,
+    check_hold,
 ):
     check()
 for problem in problems:

@@ -592,12 +592,14 @@ snapshotMetadata:
   # Service port.
   port: 6443
 
-# The pre-upgrade hook.
+# The pre-upgrade hook, and the end of an upgrade.
 upgrade:
   # Reject an upgrade while a volume is degraded or waiting for replicas.
   check: true
   # Upgrade despite a failed check.
   force: false
+  # Keep the feature level after an upgrade, so that `helm rollback` works until you run `ashlar cluster finalize`.
+  holdFeatureLevel: false
 # The pre-delete hook.
 uninstall:
   # Reject an uninstall while volumes exist.

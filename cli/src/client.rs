@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use ashlar_platform::grpc::{self, CallError, ConnectOptions, FailoverClient, RetryPolicy};
 use ashlar_platform::identity::Tls;
+use ashlar_platform::unstable::call_any_service;
 use ashlar_proto::access::Role;
 use ashlar_proto::rpc::daemon::storage_daemon_client::StorageDaemonClient;
 use ashlar_proto::rpc::metadata as pb;
@@ -157,6 +158,21 @@ impl Metadata {
     {
         let call = self.client.unary(&self.policy, operation, request, send);
         match call.await {
+            Ok(response) => Ok(response),
+            Err(error) => Err(self.error(operation, error).await),
+        }
+    }
+
+    /// Like [`Self::call`], for any service of the members: `send` gets a member's channel.
+    pub async fn call_any_service<A, F>(
+        &mut self,
+        operation: &str,
+        send: impl FnMut(Channel) -> F,
+    ) -> Result<A>
+    where
+        F: Future<Output = std::result::Result<Response<A>, Status>>,
+    {
+        match call_any_service(&self.client, &self.policy, operation, send).await {
             Ok(response) => Ok(response),
             Err(error) => Err(self.error(operation, error).await),
         }

@@ -1,6 +1,6 @@
 //! The components that RPC handlers and reconcilers work with.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -22,6 +22,8 @@ pub struct Context {
     pub tickets: TicketIssuer,
     /// How long a disk may be offline before the leader gives it up.
     pub replace_after: Duration,
+    /// This member holds the feature level (U2). It is set before the member serves or leads.
+    pub holds_level: AtomicBool,
     /// The simulator numbers its volumes, because an id chooses the source of a rebuild.
     pub volume_numbers: OnceLock<Arc<AtomicU64>>,
 }
@@ -39,6 +41,7 @@ impl Context {
             peers,
             tickets,
             replace_after,
+            holds_level: AtomicBool::new(false),
             volume_numbers: OnceLock::new(),
         })
     }

@@ -38,4 +38,6 @@ mod reconcilers;
 pub mod reports;
 pub mod rpc;
 pub mod server;
+#[doc(hidden)]
+pub mod unstable;
 mod workflows;

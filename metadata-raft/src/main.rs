@@ -16,7 +16,8 @@ use ashlar_platform::observe::Observer;
 use ashlar_platform::telemetry::{Started, Telemetry};
 use clap::{CommandFactory as _, Parser};
 use metadata_raft::raft::config::Tuning;
-use metadata_raft::server::{BackupOptions, Options, Running, StartError, TicketTimes};
+use metadata_raft::server::{BackupOptions, Options, StartError, TicketTimes};
+use metadata_raft::unstable::start_member;
 use metadata_raft::{audit_log, metrics};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::{Layer as _, Registry};
@@ -94,6 +95,11 @@ struct Arguments {
     /// metadata restore`. Set it on all members. It has no effect on a cluster in use.
     #[arg(long, env = "ASHLAR_METADATA_RECOVER", value_parser = ashlar_platform::boolean::parse)]
     recover: bool,
+    /// Keep the feature level after an upgrade until `ashlar cluster finalize`, so that a rollback
+    /// stays possible. One member with it suffices. Prefer the variable, which releases before
+    /// 0.5.0 ignore.
+    #[arg(long, env = "ASHLAR_HOLD_FEATURE_LEVEL", value_parser = ashlar_platform::boolean::parse)]
+    hold_feature_level: bool,
     /// Write periodic metadata backups to this directory, preferably on another machine's disks.
     #[arg(long, value_name = "DIR")]
     backup_dir: Option<PathBuf>,
@@ -264,7 +270,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<End> {
     if !may_start {
         return replace(succession, None, stop).await;
     }
-    let started = Running::start(Options {
+    let options = Options {
         id: membership.id,
         listen: arguments.listen,
         advertise: arguments.advertise,
@@ -293,8 +299,8 @@ async fn run(arguments: Arguments) -> anyhow::Result<End> {
             keep: arguments.backup_keep as usize,
         }),
         tuning: Tuning::default(),
-    });
-    let running = match started.await {
+    };
+    let running = match start_member(options, arguments.hold_feature_level).await {
         Err(why) if why.needs_new_id(id) => return replace(succession, Some(why), stop).await,
         started => started?,
     };

@@ -27,16 +27,17 @@ pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
 /// The name of the file.
 const FILE: &str = "level";
-/// Makes a program of a debug build speak a lower level, as the release before it did: for tests of upgrades.
-const OLDER: &str = "ASHLAR_SPEAK_LEVEL";
+/// For tests of upgrades: makes a debug build claim a lower level, or the next one without new rules.
+const CLAIMED: &str = "ASHLAR_SPEAK_LEVEL";
 
 /// The level that this process speaks.
 pub fn spoken() -> u32 {
     static SPOKEN: OnceLock<u32> = OnceLock::new();
     *SPOKEN.get_or_init(|| {
-        let lowered = std::env::var(OLDER).ok().filter(|_| cfg!(debug_assertions));
-        let lowered = lowered.and_then(|text| text.parse::<u32>().ok());
-        lowered.map_or(LEVEL, |level| level.clamp(FIRST, LEVEL))
+        let claimed = std::env::var(CLAIMED).ok();
+        let claimed = claimed.filter(|_| cfg!(debug_assertions));
+        let claimed = claimed.and_then(|text| text.parse::<u32>().ok());
+        claimed.map_or(LEVEL, |level| level.clamp(FIRST, LEVEL + 1))
     })
 }
 

@@ -36,6 +36,8 @@ pub mod telemetry;
 pub mod terminal;
 pub mod testing;
 pub mod ublk;
+#[doc(hidden)]
+pub mod unstable;
 
 #[doc(hidden)]
 pub use compat::*;

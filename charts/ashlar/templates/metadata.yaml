@@ -164,6 +164,11 @@ spec:
                   fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
             - name: ASHLAR_BACKUP_WORKER
               value: external
+            {{- if .Values.upgrade.holdFeatureLevel }}
+            # Not a flag, with which the image of an older release would not start.
+            - name: ASHLAR_HOLD_FEATURE_LEVEL
+              value: "true"
+            {{- end }}
           ports:
             - name: grpc
               containerPort: {{ $m.port }}

@@ -54,6 +54,19 @@ fn status_works_with_a_leader_that_reports_no_health() {
 }
 
 #[test]
+fn finalize_needs_no_confirmation_to_do_nothing_and_explains_an_older_leader() {
+    let c = Cluster::start();
+    c.ok("cluster finalize").prints("nothing to finalize");
+    c.ok("status").omits("Upgrade");
+    let unknown = tonic::Status::not_found("unknown view; the views are v1/health");
+    c.proxy.fail("GetView", unknown);
+    c.run("cluster finalize --yes")
+        .exits(4)
+        .reports("leader runs an older release");
+    assert_eq!(c.json("status")["upgrade"]["held_back"], false);
+}
+
+#[test]
 fn removing_a_member_needs_confirmation() {
     let mut c = Cluster::start();
     let address = c.add_member(3);

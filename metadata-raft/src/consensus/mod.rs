@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use ashlar_platform::level;
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::upgrade::FINISH_UPGRADE;
 use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{LinearizableReadError, RaftError};
@@ -393,9 +394,8 @@ impl Consensus {
         let (reached, needed) = (self.shared.state().level().0, operation.level());
         if needed > reached && !matches!(operation, Operation::RaiseLevel { .. }) {
             return Err(Status::failed_precondition(format!(
-                "this operation needs feature level {needed}, but the cluster is at {reached}. \
-                 The level rises automatically a few seconds after all metadata members, storage \
-                 daemons and volume clients run this release; see `ashlar cluster status`"
+                "this operation needs feature level {needed}, but the cluster is at {reached}; \
+                 {FINISH_UPGRADE}"
             ))
             .into());
         }

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use ashlar_proto::ids::{DiskId, ReplicaState, SnapshotId};
+use ashlar_proto::unstable::upgrade::FINISH_UPGRADE;
 
 use super::status::{disk_name, is_attachment_stuck, node_name};
 use super::volume::{Fault, describe, fault, lacks_slots, usable};
@@ -243,7 +244,7 @@ impl Adviser<'_> {
                     "a client to open the volume, or feature level {}",
                     feature.level()
                 ),
-                "Attach the volume, or finish the upgrade.",
+                format!("Attach the volume, or {FINISH_UPGRADE}."),
             )),
         }
     }

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a released level never changes, because members of two releases apply one log.
 
+use ashlar_proto::unstable::upgrade::FINISH_UPGRADE;
 use ashlar_proto::{backup_request, class_schedule, floor, scrub};
 
 use super::{Refusal, State};
@@ -99,8 +100,7 @@ impl State {
             return Ok(());
         }
         Err(Refusal::precondition(format!(
-            "{subject} needs feature level {}, but the cluster is at level {}; finish the upgrade \
-             first (`ashlar cluster status`)",
+            "{subject} needs feature level {}, but the cluster is at level {}; {FINISH_UPGRADE}",
             feature.level(),
             self.level().0
         )))

@@ -116,6 +116,14 @@ impl Shared {
     }
 }
 
+/// The level that applying a command takes. After a rise, old commands follow the new rules (U5).
+fn required_level(operation: &Operation) -> u32 {
+    match operation {
+        Operation::RaiseLevel { level, .. } => *level,
+        other => other.level(),
+    }
+}
+
 fn check_level(needed: u32, what: &str) -> io::Result<()> {
     if needed <= level::spoken() {
         return Ok(());
@@ -226,7 +234,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let log_id = entry.log_id();
             if let EntryPayload::Normal(command) = &entry.payload {
                 // Guessing at what is not known would make another state of the same log.
-                check_level(command.operation.level(), "the log")?;
+                check_level(required_level(&command.operation), "the log")?;
             }
             let (response, changes) = {
                 let mut applied = self.shared.write();

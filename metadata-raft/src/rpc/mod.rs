@@ -1,4 +1,4 @@
-//! The metadata service of `metadata.proto`. `service` maps each RPC to its handler.
+//! The services of `metadata.proto` and `control.proto`. `service` maps each RPC to its handler.
 //!
 //! Invariants:
 //! - A mutation is one Raft command, and a read is confirmed by a quorum (ReadIndex).

@@ -1,17 +1,21 @@
 //! The gRPC service: a table of every RPC and its handler.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::rpc::metadata::metadata_server::Metadata;
+use ashlar_proto::unstable::control::upgrade_server::Upgrade;
+use ashlar_proto::unstable::control::{FinalizeRequest, FinalizeResponse};
+use ashlar_proto::unstable::upgrade::cluster_response;
 use tonic::{Request, Response, Status};
 
 use super::auth::audit::AuditRecord;
 use super::auth::origin::Origin;
 use super::auth::worker_roles::check_watch;
 use super::cluster::recovery::{self, StateStream};
-use super::cluster::{departures, disks, drain, heartbeat, members, nodes, pools};
+use super::cluster::{departures, disks, drain, heartbeat, members, nodes, pools, upgrade};
 use super::mirror::worker;
 use super::router::{ATTEMPT_TIMEOUT, confirmed_cluster, route};
 use super::snapshot::{self, freezes, reader};
@@ -84,7 +88,8 @@ macro_rules! routed {
                     if Origin::of(&request).forwarded {
                         return confirmed_cluster(&self.0, request).await.map(Response::new);
                     }
-                    Ok(Response::new(self.0.consensus.cluster()))
+                    let holds_level = self.0.holds_level.load(Ordering::Relaxed);
+                    Ok(cluster_response(self.0.consensus.cluster(), holds_level))
                 };
                 count_call("get_cluster", call).await
             }
@@ -116,6 +121,17 @@ macro_rules! routed {
             })*
         }
     };
+}
+
+#[tonic::async_trait]
+impl Upgrade for Service {
+    // It is served before a recovery too, because a backup may need the level (U3).
+    async fn finalize(&self, request: Request<FinalizeRequest>) -> Reply<FinalizeResponse> {
+        let call = route(&self.0, ATTEMPT_TIMEOUT, request, |cx, r| {
+            Box::pin(upgrade::finalize(cx, r))
+        });
+        count_call("finalize", async { call.await.map(Response::new) }).await
+    }
 }
 
 routed! {

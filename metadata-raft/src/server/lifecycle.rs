@@ -5,6 +5,7 @@ use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use ashlar_platform::grpc::{GuardLayer, Incoming};
@@ -13,6 +14,7 @@ use ashlar_platform::os::clock as monotonic;
 use ashlar_proto::rpc::metadata::backup_key_record_server::BackupKeyRecordServer;
 use ashlar_proto::rpc::metadata::metadata_server::MetadataServer;
 use ashlar_proto::rpc::raft::raft_server::RaftServer as RaftService;
+use ashlar_proto::unstable::control::upgrade_server::UpgradeServer;
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::net::TcpListener;
@@ -118,9 +120,21 @@ pub struct Running {
     server: JoinHandle<()>,
 }
 
+/// Like [`Running::start`], with the settings that the released [`Options`] cannot take.
+///
+/// # Errors
+/// See [`StartError`].
+pub async fn start_member(options: Options, holds_level: bool) -> Result<Running, StartError> {
+    Running::start_with(options, holds_level).await
+}
+
 impl Running {
     /// Opens the data directory, starts consensus and serves.
     pub async fn start(options: Options) -> Result<Self, StartError> {
+        Self::start_with(options, false).await
+    }
+
+    async fn start_with(options: Options, holds_level: bool) -> Result<Self, StartError> {
         if options.id == 0 {
             return Err(StartError::Configuration("--id must not be 0".to_owned()));
         }
@@ -194,6 +208,7 @@ impl Running {
             TicketIssuer::new(options.tickets),
             options.replace_after,
         );
+        cx.holds_level.store(holds_level, Ordering::Relaxed);
         let member = Arc::new(Member {
             id: options.id,
             context: cx.clone(),
@@ -251,11 +266,7 @@ impl Running {
             Box::pin(schedule::run(cx.clone())),
             Box::pin(schedule::classes::run(cx.clone())),
             Box::pin(metadata_backup::run(cx.clone(), options.backups.clone())),
-            Box::pin(feature_level::run(
-                cx.clone(),
-                options.data.clone(),
-                options.replace_after,
-            )),
+            Box::pin(feature_level::run(cx.clone(), options.data.clone())),
             Box::pin(join_cluster(
                 cx.clone(),
                 options,
@@ -378,6 +389,7 @@ fn serve(
     let (health, health_service) = tonic_health::server::health_reporter();
     let reporting = report_health(cx.clone(), health);
     let tls = cx.peers.tls().cloned();
+    let upgrade = UpgradeServer::new(Service(cx.clone()));
     let metadata = MetadataServer::new(Service(cx)).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let raft = RaftService::new(raft)
         .max_decoding_message_size(VALUE_BYTES_MAX)
@@ -392,6 +404,7 @@ fn serve(
             .layer(GuardLayer)
             .add_service(health_service)
             .add_service(metadata)
+            .add_service(upgrade)
             .add_service(raft)
             .add_service(BackupKeyRecordServer::new(keys))
             .serve_with_incoming_shutdown(incoming, stop);

@@ -7,7 +7,7 @@ mod data_directory;
 #[cfg(feature = "fuzzing")]
 pub mod fuzz;
 mod large_probes;
-mod lifecycle;
+pub(crate) mod lifecycle;
 mod member;
 mod metrics;
 mod monitor;

@@ -10,3 +10,4 @@ pub(crate) mod revocation;
 pub(crate) mod scrub;
 pub(crate) mod snapshot;
 pub(crate) mod ticket_keys;
+pub(crate) mod upgrade;

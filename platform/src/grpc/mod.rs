@@ -12,7 +12,7 @@ mod caller;
 mod client;
 mod guard;
 mod incoming;
-mod metadata_client;
+pub(crate) mod metadata_client;
 mod names;
 mod options;
 

@@ -1,5 +1,6 @@
-//! `ashlar cluster`: health, space, rebuilds, tickets and metadata membership.
+//! `ashlar cluster`: health, space, rebuilds, tickets, upgrades and metadata membership.
 
+mod finalize;
 mod leaderless;
 pub mod preflight;
 mod repairs;
@@ -38,6 +39,12 @@ pub enum ClusterCommand {
     },
     /// Rotate the ticket signing key without interrupting I/O
     RotateTicketKey,
+    /// Finish an upgrade by raising the held feature level. No rollback is possible afterwards
+    Finalize {
+        /// Skip the confirmation prompt
+        #[arg(short, long)]
+        yes: bool,
+    },
     /// Remove a metadata member whose data or machine is permanently lost
     RemoveMember {
         /// Select the member by the ID that `cluster status` shows
@@ -57,6 +64,7 @@ pub async fn run(command: &ClusterCommand, context: &mut Context) -> Result<()> 
         ClusterCommand::Tickets => tickets::show(context).await,
         ClusterCommand::SetTickets { policy } => tickets::set(*policy, context).await,
         ClusterCommand::RotateTicketKey => tickets::rotate(context).await,
+        ClusterCommand::Finalize { yes } => finalize::run(*yes, context).await,
         ClusterCommand::RemoveMember { id, yes } => remove_member(*id, *yes, context).await,
     }
 }

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use ashlar_platform::feature_level;
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::upgrade::holds_level;
 use metadata_raft::dashboard::view::{Alert, ClusterHealth, HealthReport};
+use metadata_raft::unstable::UpgradeReport;
 use serde::Serialize;
 
 use crate::client::Metadata;
@@ -46,6 +48,8 @@ struct StatusView {
     feature_level: u32,
     /// The level of this release. A release below the cluster's level must not be installed.
     this_program_speaks: u32,
+    /// The hold, and what a higher level waits for.
+    upgrade: Option<UpgradeReport>,
     /// Releases of the storage daemons, and how many nodes run each.
     daemon_releases: BTreeMap<String, usize>,
     leader_id: u64,
@@ -98,17 +102,32 @@ async fn show_from_leader(context: &mut Context) -> Result<()> {
         Err(error) => tracing::debug!(%error, "the leader does not report health"),
     }
     let down = view.conditions.iter().find(|c| c.name == MEMBER_DOWN);
+    let mut held_by = Vec::new();
     for member in &mut view.members {
         let subject = format!("member {} at {}", member.id, member.address);
         member.down = down.is_some_and(|condition| condition.subjects.contains(&subject));
         let tls = context.metadata.tls().cloned();
         let mut alone = Metadata::new(vec![member.address.clone()], MEMBER_TIMEOUT, tls)?;
-        if let Ok(answer) = alone.cluster().await {
+        let request = pb::GetClusterRequest {};
+        let call = alone.call("query a member", request, async |mut c, q| {
+            let response = c.get_cluster(q).await?;
+            let holds = holds_level(&response);
+            Ok(response.map(|cluster| (cluster, holds)))
+        });
+        if let Ok((answer, holds)) = call.await {
             member.release = answer.release;
             member.speaks_level = answer.speaks_level.max(1);
+            held_by.extend(holds.then_some(member.id));
         }
     }
-    let fields = [
+    let upgrade = match view.health_complete {
+        true => context.metadata.view("upgrade", &[]).await.ok(),
+        false => None,
+    };
+    let upgrade = upgrade.unwrap_or_else(|| upgrade_of_members(&view, held_by));
+    let summary = upgrade.summary.clone();
+    view.upgrade = Some(upgrade);
+    let mut fields = vec![
         ("Cluster", view.cluster_id.clone()),
         ("Health", health_text(&view)),
         (
@@ -160,6 +179,9 @@ async fn show_from_leader(context: &mut Context) -> Result<()> {
             ),
         ),
     ];
+    if !summary.is_empty() {
+        fields.push(("Upgrade", summary));
+    }
     context.output.object(&view, &fields)?;
     let header = [
         Column::Right("member"),
@@ -237,25 +259,30 @@ fn advice(members: &[MemberView]) -> String {
     }
 }
 
-/// The cluster's feature level, and what holds it back.
+/// The cluster's feature level, and the releases of the storage daemons.
 fn releases(view: &StatusView) -> String {
     let daemons = view.daemon_releases.iter();
     let daemons: Vec<_> = daemons
         .map(|(r, n)| format!("{r} on {n} node(s)"))
         .collect();
-    let newer = view
-        .members
-        .iter()
-        .any(|m| m.speaks_level > view.feature_level);
-    let rises = if newer {
-        " (rises once all members, nodes and volume clients are upgraded)"
-    } else {
-        ""
-    };
     format!(
-        "feature level {}{rises}; {}",
+        "feature level {}; {}",
         view.feature_level,
         daemons.join(", ")
+    )
+}
+
+/// What the members' own responses show, if the leader is older or the caller is no administrator.
+fn upgrade_of_members(view: &StatusView, held_by: Vec<u64>) -> UpgradeReport {
+    let levels = view.members.iter().map(|member| member.speaks_level);
+    let supported = levels.fold(view.feature_level, u32::max);
+    let unknown = (supported > view.feature_level)
+        .then(|| "every member, storage daemon and volume client must support it".to_owned());
+    UpgradeReport::new(
+        view.feature_level,
+        supported,
+        held_by,
+        Vec::from_iter(unknown),
     )
 }
 
@@ -294,6 +321,7 @@ fn build(
             .collect(),
         feature_level: cluster.feature_level.max(1),
         this_program_speaks: feature_level::spoken(),
+        upgrade: None,
         daemon_releases: BTreeMap::new(),
         nodes_alive: serving().filter(|n| n.alive).count(),
         nodes: serving().count(),

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use ashlar_platform::input::duration;
 use ashlar_platform::os::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::upgrade::FINISH_UPGRADE;
 use clap::Args;
 use serde::Serialize;
 
@@ -109,9 +110,7 @@ pub async fn migrate(args: &MigrateArgs, context: &mut Context) -> Result<()> {
     let volume = context.metadata.volume(&args.volume).await?;
     if args.family && context.metadata.cluster().await?.feature_level < FAMILY_LEVEL {
         let message = format!("--family needs feature level {FAMILY_LEVEL}");
-        return Err(
-            CliError::conflict(message).hint("finish the upgrade; see `ashlar cluster status`")
-        );
+        return Err(CliError::conflict(message).hint(FINISH_UPGRADE));
     }
     let request = pb::MigrateVolumeRequest {
         request_id: request_id(),

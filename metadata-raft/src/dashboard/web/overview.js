@@ -86,7 +86,11 @@ const bundleButton = () => buttons(action("Support bundle", "support-bundle"));
 /** @type {View} */
 export const overview = {
   async body(_, now) {
-    const history = await get("history", { since: samples.at(-1)?.unix_ms ?? 0 });
+    const [history, upgrade] = await Promise.all([
+      get("history", { since: samples.at(-1)?.unix_ms ?? 0 }),
+      // An older leader lacks this view.
+      get("upgrade").catch(() => null),
+    ]);
     // Another refresh may have added some meanwhile.
     const known = samples.at(-1)?.unix_ms ?? 0;
     samples = [...samples, ...history.samples.filter((sample) => sample.unix_ms > known)].slice(-SAMPLES_MAX);
@@ -101,6 +105,7 @@ export const overview = {
     return [
       !now.in_touch && notice("The leader has no quorum. This data may be stale, and no changes are possible."),
       alerts("Alerts", now.alerts),
+      upgrade?.summary ? card("Upgrade", h("p", {}, withCode(upgrade.summary))) : null,
       h(
         "div",
         { class: "grid" },

@@ -179,6 +179,7 @@ export interface Responses {
   overview: Overview;
   member: Member;
   history: { samples: Sample[] };
+  upgrade: { summary: string };
   nodes: { nodes: StorageNode[] };
   volumes: { total: number; page: number; page_size: number; volumes: Volume[] };
   volume: Volume & {

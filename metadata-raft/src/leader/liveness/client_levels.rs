@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use ashlar_platform::level;
-use ashlar_proto::ids::ClientId;
+use ashlar_proto::ids::{ClientId, NodeId};
 
 use super::{CLIENT_GONE_AFTER, View};
 use crate::leader::sharers::sharers;
@@ -57,35 +57,57 @@ fn users(state: &State) -> BTreeSet<ClientId> {
     users
 }
 
+/// A source of client reports.
+#[derive(Clone, Copy)]
+pub(crate) enum Reporter {
+    Client(ClientId),
+    /// A node that attaches volumes. Its client is unknown until it reports.
+    Node(NodeId),
+}
+
 impl View<'_> {
     /// The lowest feature level that a client speaks, and one that does. `None`: somebody may not have said it yet to this leader, which has listened for
     /// so long without a gap.
     pub fn oldest_client(&self, listened: Duration) -> Option<(u32, ClientId)> {
+        let mut oldest = (u32::MAX, ClientId::NIL);
+        for (reporter, level) in self.client_levels(listened) {
+            if let (level, Reporter::Client(client)) = (level?, reporter) {
+                oldest = oldest.min((level, client));
+            }
+        }
+        Some(oldest)
+    }
+
+    /// The level of each client that counts, or `None` while its first report may still come.
+    pub(crate) fn client_levels(&self, listened: Duration) -> Vec<(Reporter, Option<u32>)> {
         let heard = &self.liveness.client_levels.0;
         let users = users(self.state);
-        let is_told = |node| self.liveness.has_heard_attacher(node);
-        if listened < CLIENT_GONE_AFTER && !users.iter().all(|user| heard.contains_key(user))
-            || listened < IDLE_GONE_AFTER && !self.state.attachers().all(|n| is_told(n.id))
-        {
-            return None;
+        let mut levels = Vec::new();
+        if listened < CLIENT_GONE_AFTER {
+            let unheard = users.iter().filter(|user| !heard.contains_key(*user));
+            levels.extend(unheard.map(|user| (Reporter::Client(*user), None)));
         }
-        let mut oldest = (u32::MAX, ClientId::NIL);
+        if listened < IDLE_GONE_AFTER {
+            let nodes = self.state.attachers().map(|node| node.id);
+            let unheard = nodes.filter(|node| !self.liveness.has_heard_attacher(*node));
+            levels.extend(unheard.map(|node| (Reporter::Node(node), None)));
+        }
         for (&client, &(at, speaks)) in heard {
             let patience = match users.contains(&client) {
                 true => CLIENT_GONE_AFTER,
                 false => IDLE_GONE_AFTER,
             };
             if self.now.saturating_duration_since(at) < patience {
-                oldest = oldest.min((speaks, client));
+                levels.push((Reporter::Client(client), Some(speaks)));
             }
         }
-        Some(oldest)
+        levels
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use ashlar_proto::ids::{DiskId, NodeId, PoolId, VolumeId};
+    use ashlar_proto::ids::{DiskId, PoolId, VolumeId};
 
     use super::*;
     use crate::leader::liveness::Liveness;

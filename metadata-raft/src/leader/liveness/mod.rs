@@ -550,18 +550,23 @@ impl View<'_> {
     /// The lowest feature level that a storage daemon with disks speaks; `None`: one of them did not say. Those do not count that nobody has heard
     /// for as long as `away`.
     pub fn lowest_level(&self, away: Option<Duration>) -> Option<u32> {
+        let mut levels = self.daemon_levels(away).into_values();
+        levels.try_fold(u32::MAX, |lowest, level| Some(lowest.min(level?)))
+    }
+
+    /// The level of each daemon that counts for [`Self::lowest_level`], if it has reported one.
+    pub(crate) fn daemon_levels(&self, away: Option<Duration>) -> BTreeMap<NodeId, Option<u32>> {
         #[cfg(test)]
         if self.liveness.scripted.expected && self.state.disks().next().is_none() {
-            return None;
+            return [(NodeId::NIL, None)].into();
         }
-        let mut lowest = u32::MAX;
-        for disk in self.state.disks() {
-            let age = self.liveness.age(self.now, disk.node);
-            if away.zip(age).is_none_or(|(away, age)| age < away) {
-                lowest = lowest.min(self.liveness.speaks(disk.node)?.0);
-            }
-        }
-        Some(lowest)
+        let counts = |node: &NodeId| {
+            let age = self.liveness.age(self.now, *node);
+            away.zip(age).is_none_or(|(away, age)| age < away)
+        };
+        let nodes = self.state.disks().map(|disk| disk.node).filter(counts);
+        let level = |node| self.liveness.speaks(node).map(|(level, _)| *level);
+        nodes.map(|node| (node, level(node))).collect()
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use ashlar_proto::ids::{CHUNK_SIZE, DiskId, Epoch, SnapshotId, SnapshotNumber, VolumeId};
 use ashlar_proto::layers::LayerList;
 use ashlar_proto::limits::Limits;
+use ashlar_proto::unstable::upgrade::FINISH_UPGRADE;
 
 use super::snapshots::busy;
 use crate::model::attachment::detach_text;
@@ -286,7 +287,7 @@ impl State {
         let advice = if groups * 2 > validate::GROUPS_MAX {
             "add larger disks"
         } else if !self.supports(Feature::Splits) {
-            "finish the upgrade (`ashlar cluster status`), after which a resize adds groups"
+            &format!("{FINISH_UPGRADE}; a resize then adds groups")
         } else {
             "create the clone at that size or less, then resize it, which adds groups"
         };

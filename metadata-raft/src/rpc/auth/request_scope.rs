@@ -6,6 +6,7 @@ use std::fmt;
 use ashlar_proto::disk_secret;
 use ashlar_proto::ids::{DiskId, NodeId, SnapshotId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::control::FinalizeRequest;
 
 use crate::model::{Departure, State, validate};
 use crate::rpc::convert::attacher;
@@ -65,6 +66,7 @@ pub(crate) enum Actor<'a> {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Object<'a> {
     Member(u64),
+    Level(u32),
     Named(&'static str, &'a str),
     Node(&'a [u8]),
     /// A node that registers itself.
@@ -127,6 +129,7 @@ impl Object<'_> {
     pub fn describe(&self, state: &State) -> String {
         match self {
             Self::Member(id) => format!("member {id}"),
+            Self::Level(level) => format!("level {level}"),
             Self::Named(kind, name) => format!("{kind} {}", shown(name, validate::NAME_BYTES_MAX)),
             Self::Node(id) => of_node(state, id),
             Self::Registration(r) => Object::Named("node", &r.name).describe(state),
@@ -210,6 +213,14 @@ fn disk_owner(request: &pb::RegisterDiskRequest) -> Actor<'_> {
         disk,
         has_it: disk.is_some_and(|disk| disk_secret::has(disk, &request.secret)),
         opens: request.opens,
+    }
+}
+
+impl Scoped for FinalizeRequest {
+    const METHOD: &'static str = "ashlar.control.v1.Upgrade/Finalize";
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::changes(&self.request_id, Object::Level(self.feature_level))
     }
 }
 

@@ -54,7 +54,11 @@ impl Scope<'_> {
             Some(Object::Departure(request)) => named_node(&request.node_name),
             Some(Object::Disk(id)) => none.disk(state, DiskId::from_slice(id).unwrap_or_default()),
             Some(
-                Object::Member(_) | Object::Named(..) | Object::Mirror(_) | Object::Backup(None),
+                Object::Member(_)
+                | Object::Level(_)
+                | Object::Named(..)
+                | Object::Mirror(_)
+                | Object::Backup(None),
             )
             | None => none,
         };

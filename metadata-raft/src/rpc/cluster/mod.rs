@@ -1,4 +1,4 @@
-//! RPCs for members, nodes, disks and pools.
+//! RPCs for members, nodes, disks, pools and upgrades.
 
 pub(crate) mod departures;
 pub(crate) mod disk_ownership;
@@ -9,3 +9,4 @@ pub(crate) mod members;
 pub(crate) mod nodes;
 pub(crate) mod pools;
 pub(crate) mod recovery;
+pub(crate) mod upgrade;

@@ -34,10 +34,11 @@ use crate::dashboard::view;
 use crate::health::{awaits_reports, cluster_health};
 use crate::leader::liveness::View;
 use crate::model::State;
+use crate::workflows::upgrade::LevelSurvey;
 
 const VIEWS: &str = "v1/overview, v1/health, v1/history, v1/nodes, v1/volumes, v1/rebuilds, v1/snapshots, \
      v1/schedules, v1/backups, v1/mirrors, v1/audit, v1/usage, v1/volume, v1/trash, v1/explain, \
-     v1/unknown-replicas, v1/events, v1/space, v1/member and v1/member/events";
+     v1/unknown-replicas, v1/events, v1/space, v1/upgrade, v1/member and v1/member/events";
 
 pub(crate) fn state_name(state: ReplicaState) -> &'static str {
     match state {
@@ -89,7 +90,10 @@ pub(crate) async fn serve(
         "v1/member" => query::parse::<NoQuery>(query).and_then(|_| json(&member::report(cx)))?,
         "v1/member/events" => json(&events::list(cx, query)?)?,
         _ => {
-            cx.consensus.check_recovered("get_view")?;
+            // A recovery may need `ashlar cluster finalize`, which reads this view (U3).
+            if path != "v1/upgrade" {
+                cx.consensus.check_recovered("get_view")?;
+            }
             return route(cx, ATTEMPT_TIMEOUT, request, |cx, r| {
                 Box::pin(get_view(cx, r))
             })
@@ -104,7 +108,7 @@ async fn get_view(cx: &Context, request: pb::GetViewRequest) -> Result<pb::View,
         return Err(Fault::NotLeader);
     }
     // These are polled, and must not make clients report more often.
-    if !["v1/health", "v1/events"].contains(&request.path.as_str()) {
+    if !["v1/health", "v1/events", "v1/upgrade"].contains(&request.path.as_str()) {
         cx.leader.io_stats.lock().note_viewer(Instant::now());
     }
     let no_query = || query::parse::<NoQuery>(&request.query);
@@ -116,6 +120,10 @@ async fn get_view(cx: &Context, request: pb::GetViewRequest) -> Result<pb::View,
         "v1/overview" => {
             no_query()?;
             json(&proved(cx, overview, |overview| overview.health)?)?
+        }
+        "v1/upgrade" => {
+            no_query()?;
+            json(&LevelSurvey::take(cx).await.report())?
         }
         "v1/explain" => json(&explain::volume(cx, &request.query)?)?,
         "v1/volume" if awaits_reports(cx) => return Err(too_early().into()),

@@ -28,6 +28,9 @@ struct Cluster {
     members: BTreeMap<u64, Running>,
     initial: u64,
     tuning: Tuning,
+    /// The members that start with the hold of the feature level.
+    holders: Vec<u64>,
+    replace_after: Duration,
 }
 
 /// An address that stays free: below the kernel's range for outgoing connections, and given out once.
@@ -75,21 +78,26 @@ impl Cluster {
             members: BTreeMap::new(),
             initial,
             tuning,
+            holders: Vec::new(),
+            replace_after: Duration::from_secs(600),
         }
     }
 
     async fn tuned(initial: u64, tuning: Tuning) -> Self {
-        let mut cluster = Self::new(initial, tuning);
-        for i in 1..=initial {
-            cluster.start_member(i).await;
+        Self::new(initial, tuning).started().await
+    }
+
+    async fn started(mut self) -> Self {
+        for i in 1..=self.initial {
+            self.start_member(i).await;
         }
-        cluster.leader().await;
+        self.leader().await;
         eventually("all take part", || async {
-            let mut members = cluster.members.keys();
-            members.all(|i| cluster.is_known_to(*i)).then_some(())
+            let mut members = self.members.keys();
+            members.all(|i| self.is_known_to(*i)).then_some(())
         })
         .await;
-        cluster
+        self
     }
 
     /// Whether a member knows the cluster's name.
@@ -119,7 +127,7 @@ impl Cluster {
                 Vec::new()
             },
             bootstrap: if joins { BTreeMap::new() } else { first },
-            replace_after: Duration::from_secs(600),
+            replace_after: self.replace_after,
             local_after: Duration::from_secs(600),
             forget_after: None,
             scrub_interval: None,
@@ -135,7 +143,8 @@ impl Cluster {
         let options = self.options(i);
         // The database of a member that was just killed may still be locked for a moment.
         let running = eventually("start", || async {
-            Running::start(options.clone()).await.ok()
+            let started = crate::unstable::start_member(options.clone(), self.holders.contains(&i));
+            started.await.ok()
         })
         .await;
         running.member.context.leader.liveness().scripted.expected = true;

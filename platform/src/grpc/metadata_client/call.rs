@@ -10,17 +10,18 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use tokio::time::{Instant, Sleep, sleep_until};
+use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use super::schedule::{Schedule, Step};
-use super::{CallError, FailoverClient, RetryLimit, RetryPolicy, Stub};
+use super::{CallError, FailoverClient, RetryLimit, RetryPolicy};
 
 /// Failed rounds after which a call without a limit logs one warning.
 const WARN_AFTER_ROUNDS: u32 = 10;
 
 /// The attempts in flight, by member index, with their types erased.
 pub(super) trait Attempts {
-    fn start(&mut self, member: usize, stub: Stub);
+    fn start(&mut self, member: usize, channel: Channel);
     fn cancel(&mut self, member: usize);
     /// Pending also if the member has no attempt in flight.
     fn poll(&mut self, member: usize, context: &mut Context<'_>) -> Poll<Result<(), Status>>;
@@ -48,14 +49,14 @@ impl<S, F, T> TypedAttempts<S, F, T> {
 
 impl<S, F, T> Attempts for TypedAttempts<S, F, T>
 where
-    S: FnMut(Stub) -> F,
+    S: FnMut(Channel) -> F,
     F: Future<Output = Result<Response<T>, Status>>,
 {
-    fn start(&mut self, member: usize, stub: Stub) {
+    fn start(&mut self, member: usize, channel: Channel) {
         while self.in_flight.len() <= member {
             self.in_flight.push(None);
         }
-        self.in_flight[member] = Some(Box::pin((self.send)(stub)));
+        self.in_flight[member] = Some(Box::pin((self.send)(channel)));
     }
 
     fn cancel(&mut self, member: usize) {
@@ -138,7 +139,7 @@ impl<'a> Call<'a> {
                     if member != preferred {
                         client.prefer(member);
                     }
-                    attempts.start(member, client.stub(member));
+                    attempts.start(member, client.channel(member));
                 }
                 Step::TimeOut { member, after } => {
                     attempts.cancel(member);

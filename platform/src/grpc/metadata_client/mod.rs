@@ -162,15 +162,12 @@ impl FailoverClient {
         &self,
         policy: &RetryPolicy,
         operation: &str,
-        send: impl FnMut(MetadataClient<Channel>) -> F,
+        mut send: impl FnMut(MetadataClient<Channel>) -> F,
     ) -> Result<T, CallError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let mut attempts = TypedAttempts::<_, F, T>::new(send);
-        let mut call = Call::new(self, policy, operation);
-        poll_fn(|context| call.poll(context, &mut attempts)).await?;
-        Ok(attempts.into_response())
+        call_any_service(self, policy, operation, |channel| send(self.stub(channel))).await
     }
 
     /// Like [`Self::call`], passing a clone of `request` to each attempt.
@@ -195,7 +192,7 @@ impl FailoverClient {
     /// If there are no members.
     pub fn preferred(&self) -> (usize, MetadataClient<Channel>) {
         let member = self.preferred_index();
-        (member, self.stub(member))
+        (member, self.stub(self.channel(member)))
     }
 
     /// Index of the member at which the next call starts.
@@ -223,10 +220,32 @@ impl FailoverClient {
         }
     }
 
-    fn stub(&self, member: usize) -> Stub {
+    fn channel(&self, member: usize) -> Channel {
         let member = &self.0.members[member];
         let open = || connect_lazy(&member.endpoint, self.tls(), Role::Metadata);
-        let channel = member.channel().get_or_insert_with(open).clone();
+        member.channel().get_or_insert_with(open).clone()
+    }
+
+    fn stub(&self, channel: Channel) -> Stub {
         Stub::new(channel).max_decoding_message_size(self.0.options.response_bytes_max)
     }
+}
+
+/// Like [`FailoverClient::call`], for any service of the members: `send` gets a member's channel.
+///
+/// # Errors
+/// See [`FailoverClient::call`].
+pub async fn call_any_service<T, F>(
+    client: &FailoverClient,
+    policy: &RetryPolicy,
+    operation: &str,
+    send: impl FnMut(Channel) -> F,
+) -> Result<T, CallError>
+where
+    F: Future<Output = Result<Response<T>, Status>>,
+{
+    let mut attempts = TypedAttempts::<_, F, T>::new(send);
+    let mut call = Call::new(client, policy, operation);
+    poll_fn(|context| call.poll(context, &mut attempts)).await?;
+    Ok(attempts.into_response())
 }

@@ -6,8 +6,9 @@ use ashlar_proto::ids::ClientId;
 use openraft::async_runtime::WatchReceiver as _;
 
 use super::*;
-use crate::reconcilers::cluster::{feature_level, node_gc};
+use crate::reconcilers::cluster::node_gc;
 use crate::server::tests::volumes::modify::reach_the_second_level;
+use crate::workflows::upgrade::LevelSurvey;
 
 async fn names(client: &MetadataClient<Channel>) -> Vec<String> {
     let request = pb::ListNodesRequest {};
@@ -82,8 +83,11 @@ async fn the_feature_level_waits_for_clients_and_those_that_are_older_open_nothi
     // Everybody else speaks the second one.
     beat(&mut client).await;
     let member = &cluster.members[&1].member;
-    let common = async || feature_level::common(&member.context, PATIENCE).await;
-    assert_eq!(common().await, Some((1, Some(ClientId([1; 16])))));
+    let survey = async || LevelSurvey::take(&member.context).await;
+    assert_eq!(survey().await.automatic_level(), None);
+    let oldest = ClientId([1; 16]);
+    let oldest = format!("client test ({oldest}) of volume v supports only level 1");
+    assert_eq!(survey().await.waiting_for(2), [oldest]);
 
     // Its next release goes on.
     let report = pb::ReportActivityRequest {
@@ -92,7 +96,7 @@ async fn the_feature_level_waits_for_clients_and_those_that_are_older_open_nothi
         ..Default::default()
     };
     client.report_activity(report).await.unwrap();
-    assert_eq!(common().await, Some((2, None)));
+    assert!(survey().await.waiting_for(2).is_empty());
     reach_the_second_level(&client, 3).await;
     let refused = client.open_volume(by(2, 1)).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition);

@@ -1,0 +1,7 @@
+//! Items for the other crates of this workspace. They may change in any release.
+
+#[cfg(feature = "grpc")]
+pub use crate::grpc::metadata_client::call_any_service;
+
+/// The feature level of the previous release. The upgrade test compares it with that release.
+pub const PREVIOUS_LEVEL: u32 = 8;
