@@ -1,16 +1,18 @@
 //! A rolling upgrade under I/O. Rollback works until the feature level rises, and is refused after.
 //!
-//! `make test-long` starts from release 0.1.0, in `ASHLAR_OLD_PROGRAMS`, and from the previous one, in
-//! `ASHLAR_PREVIOUS_PROGRAMS`. Without the former, the first release is this build limited to feature
-//! level 1, which debug builds allow.
+//! | Release | Binaries in | Without them |
+//! |---|---|---|
+//! | 0.1.0 | `ASHLAR_OLD_PROGRAMS` | This build at feature level 1, which debug builds allow |
+//! | 0.3.0, whose leader has no event log | `ASHLAR_0_3_PROGRAMS` | Skipped |
+//! | The previous one | `ASHLAR_PREVIOUS_PROGRAMS` | Skipped |
 #![expect(clippy::unwrap_used, reason = "tests")]
+
+mod hold;
+mod writer;
 
 use std::fs::File;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use ashlar_platform::level::LEVEL;
@@ -18,8 +20,9 @@ use ashlar_platform::testing::skipped;
 use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, Helper, NbdClient, binary, wait_until};
 use serde_json::Value;
 
+use self::writer::{BLOCKS, Writer, verify};
+
 const LIMIT: Duration = Duration::from_secs(90);
-const BLOCKS: u64 = 512;
 /// They go back to the older release, and forth again: the others may be newer by then.
 const GO_BACK: [&str; 2] = ["metadata-3", "daemon-2"];
 const OLDER_LEADER: &str = "the metadata leader runs an older release";
@@ -38,15 +41,17 @@ impl Release {
         Self { binaries, level }
     }
 
-    fn previous() -> Option<Self> {
-        let binaries = Some(std::env::var_os("ASHLAR_PREVIOUS_PROGRAMS")?.into());
-        Some(Self { binaries, level: 5 })
+    fn of(variable: &str, level: u64) -> Option<Self> {
+        let binaries = Some(std::env::var_os(variable)?.into());
+        Some(Self { binaries, level })
     }
 }
 
 fn older_program(old: &Release, cluster: &Cluster, name: &str) -> Command {
     if let Some(directory) = &old.binaries {
-        return cluster.command(&directory.join(name));
+        let mut command = cluster.command(&directory.join(name));
+        command.env_remove("ASHLAR_SPEAK_LEVEL");
+        return command;
     }
     let mut command = cluster.command(&binary(name));
     command.env("ASHLAR_SPEAK_LEVEL", "1");
@@ -98,72 +103,9 @@ fn level(cluster: &Cluster) -> u64 {
     status["feature_level"].as_u64().unwrap_or(0)
 }
 
-/// Somebody who writes until it is told to stop.
-struct Writer {
-    stop: Arc<AtomicBool>,
-    flushes: Arc<AtomicU64>,
-    thread: JoinHandle<Vec<u64>>,
-}
-
-impl Writer {
-    /// `last`: each block's stamp.
-    fn start(export: &Export, last: Vec<u64>) -> Self {
-        let client = NbdClient::connect_unix(export.socket(), "v").unwrap();
-        let stop = Arc::new(AtomicBool::new(false));
-        let flushes = Arc::new(AtomicU64::new(0));
-        let (told, counted) = (stop.clone(), flushes.clone());
-        let thread = std::thread::spawn(move || write_on(client, last, &told, &counted));
-        Self {
-            stop,
-            flushes,
-            thread,
-        }
-    }
-
-    /// Waits until a flush that was sent from now on is answered: the next one may be under way already.
-    fn wait_for_flush(&self) {
-        let enough = self.flushes.load(Ordering::Relaxed) + 2;
-        wait_until("a flush to be answered", LIMIT, || {
-            assert!(!self.thread.is_finished(), "writes go on");
-            (self.flushes.load(Ordering::Relaxed) >= enough).then_some(())
-        });
-    }
-
-    /// What each block has.
-    fn stop(self) -> Vec<u64> {
-        self.stop.store(true, Ordering::Relaxed);
-        self.thread.join().unwrap()
-    }
-}
-
-/// Writes ever new stamps until it is told to stop, and checks each block's last one before.
-fn write_on(
-    mut client: NbdClient,
-    mut last: Vec<u64>,
-    stop: &AtomicBool,
-    flushes: &AtomicU64,
-) -> Vec<u64> {
-    let mut stamp = last.iter().copied().max().unwrap_or(0);
-    while !stop.load(Ordering::Relaxed) {
-        // Others need the processor, too.
-        std::thread::sleep(Duration::from_millis(1));
-        stamp += 1;
-        let block = stamp * 37 % BLOCKS;
-        assert_eq!(client.read_stamp(block).unwrap(), last[block as usize]);
-        client.write_stamp(block, stamp).unwrap();
-        last[block as usize] = stamp;
-        if stamp % 64 == 0 {
-            client.flush().unwrap();
-            flushes.fetch_add(1, Ordering::Relaxed);
-        }
-    }
-    client.flush().unwrap();
-    last
-}
-
 /// A cluster of the old release, with a volume `v`.
-fn older_cluster(old: &Release) -> Cluster {
-    let cluster = Cluster::up(ClusterSpec::default());
+fn older_cluster(old: &Release, spec: ClusterSpec) -> Cluster {
+    let cluster = Cluster::up(spec);
     for process in processes() {
         cluster.ok(&["dev", "kill", &process]);
     }
@@ -194,7 +136,7 @@ fn the_old_release_shares_its_repository_until_the_owner_upgrades_it() {
     if old.binaries.is_none() {
         return skipped("needs ASHLAR_OLD_PROGRAMS");
     }
-    let cluster = older_cluster(old);
+    let cluster = older_cluster(old, ClusterSpec::default());
     let url = format!("file://{}", cluster.scratch("repository").display());
     let backup = |is_old: bool, line: &str| {
         let mut command = match is_old {
@@ -260,19 +202,19 @@ fn every_process_is_replaced_under_io_and_then_nothing_goes_back() {
 }
 
 #[test]
-fn the_previous_release_is_upgraded_under_io() {
-    match Release::previous() {
+fn release_0_3_is_upgraded_under_io() {
+    match Release::of("ASHLAR_0_3_PROGRAMS", 5) {
         Some(old) => upgrade_under_io(&old),
-        None => skipped("needs ASHLAR_PREVIOUS_PROGRAMS"),
+        None => skipped("needs ASHLAR_0_3_PROGRAMS"),
     }
 }
 
 #[test]
-fn events_wait_for_a_leader_of_this_release_and_are_kept_once_the_level_rises() {
-    let Some(old) = &Release::previous() else {
-        return skipped("needs ASHLAR_PREVIOUS_PROGRAMS");
+fn events_wait_while_release_0_3_leads_and_are_kept_once_the_level_rises() {
+    let Some(old) = &Release::of("ASHLAR_0_3_PROGRAMS", 5) else {
+        return skipped("needs ASHLAR_0_3_PROGRAMS");
     };
-    let cluster = older_cluster(old);
+    let cluster = older_cluster(old, ClusterSpec::default());
     for words in [&["events"][..], &["cluster", "space"]] {
         let refusal = String::from_utf8(cluster.ashlar(words).stderr).unwrap();
         assert!(refusal.contains(OLDER_LEADER), "{refusal}");
@@ -326,7 +268,7 @@ fn events_wait_for_a_leader_of_this_release_and_are_kept_once_the_level_rises() 
 }
 
 fn upgrade_under_io(old: &Release) {
-    let cluster = older_cluster(old);
+    let cluster = older_cluster(old, ClusterSpec::default());
     // It stays behind until all the others are new.
     let export = Export::start_by(&cluster, "v", older_program(old, &cluster, "nbd-client"));
     let writer = Writer::start(&export, vec![0; BLOCKS as usize]);
@@ -344,14 +286,15 @@ fn upgrade_under_io(old: &Release) {
             let early = cluster.ashlar(&["metadata", "recover", "--from-disks", "--yes"]);
             assert!(early.status.success(), "there is nothing to recover");
         }
-        let writes = !writer.thread.is_finished();
-        assert!(writes, "writes go on after {process}");
+        assert!(writer.is_running(), "writes go on after {process}");
     }
     wait_until("the leader to wait for the client alone", LIMIT, || {
-        let logs = (1..=3).map(|n| cluster.dir().join(format!("logs/metadata-{n}.log")));
-        let mut logs = logs.map(|log| std::fs::read_to_string(log).unwrap());
-        logs.any(|log| log.contains("waits for a volume client of an older release"))
-            .then_some(())
+        let status = cluster.json(&["cluster", "status"]);
+        let [only] = &status["upgrade"]["waiting_for"].as_array()?[..] else {
+            return None;
+        };
+        let client = format!("of volume v supports only level {}", old.level);
+        only.as_str()?.ends_with(&client).then_some(())
     });
     assert_eq!(level(&cluster), old.level);
     let last = writer.stop();
@@ -366,25 +309,25 @@ fn upgrade_under_io(old: &Release) {
         let superblock = storage_daemon::inspect::inspect(&disk).ok()?.superblock?;
         (superblock.format == 3 && superblock.checkpoint_frames > 0).then_some(())
     });
-    let last = writer.stop();
-    let mut client = NbdClient::connect_unix(export.socket(), "v").unwrap();
-    for (block, stamp) in last.iter().enumerate() {
-        assert_eq!(client.read_stamp(block as u64).unwrap(), *stamp);
-    }
+    verify(&export, "v", &writer.stop());
+    assert_refused(old, &cluster, LEVEL.into());
+}
 
+/// Checks that a member and a daemon of the old release do not start at `level`.
+fn assert_refused(old: &Release, cluster: &Cluster, level: u64) {
     for process in ["metadata-2", "daemon-2"] {
         let kept = cluster.dir().join(process).join("level");
         wait_until("the level to be kept", LIMIT, || {
             let text = std::fs::read_to_string(&kept).ok()?;
-            text.starts_with(&format!("{LEVEL} ")).then_some(())
+            text.starts_with(&format!("{level} ")).then_some(())
         });
         cluster.ok(&["dev", "kill", process]);
-        start_older(old, &cluster, process);
+        start_older(old, cluster, process);
         wait_until("the older release to refuse", LIMIT, || {
             let log = cluster.dir().join(format!("logs/{process}.log"));
             let log = std::fs::read_to_string(log).unwrap();
             log.contains(&format!(
-                "this cluster is at feature level {LEVEL} since release"
+                "this cluster is at feature level {level} since release"
             ))
             .then_some(())
         });
