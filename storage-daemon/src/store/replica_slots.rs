@@ -14,15 +14,15 @@ use ashlar_proto::ids::{Epoch, ReplicaState, VolumeId};
 use ashlar_proto::layers::LayerList;
 use bytes::Bytes;
 
-use crate::format::{Body, Geometry, Link, ReplicaHeader, SECTOR, Superblock, encode_body};
+use crate::format::{Body, Link, ReplicaHeader, SECTOR, Superblock, encode_body};
 use crate::store::api::{StoreCommand, StoreConfig, StoreError, StoreReply, StoreRequest};
 use crate::store::contents::Contents;
 use crate::store::device::io_queue::{IoOwner, IoQueue};
 use crate::store::device::superblock::SuperblockAction;
 use crate::store::device::sync::{SyncAction, Syncer};
 use crate::store::device::{Device, block_of};
-use crate::store::index::Index;
 use crate::store::index::replica::{Replica, replica_info};
+use crate::store::index::{Index, Slot};
 use crate::store::load::Load;
 use crate::store::request::respond;
 use crate::store::snapshots::coalesce::Coalescer;
@@ -56,7 +56,7 @@ enum Kind {
 
 struct Item {
     tag: u64,
-    slot: u32,
+    slot: Slot,
     header: ReplicaHeader,
     body: Option<(Vec<u8>, Body)>,
     kind: Kind,
@@ -68,7 +68,7 @@ pub(crate) struct ReplicaSlots {
     queue: VecDeque<(u64, StoreRequest)>,
     group: Vec<Item>,
     /// Slots that await a repair.
-    corrupt: BTreeSet<u32>,
+    corrupt: BTreeSet<Slot>,
     /// `queue` or `group` contains a drop. Cached because every event checks it.
     dropping: bool,
     stage: Stage,
@@ -86,7 +86,7 @@ impl ReplicaSlots {
     }
 
     /// The slots whose changes take effect when the current sync completes.
-    pub(super) fn committing(&self) -> impl Iterator<Item = u32> {
+    pub(super) fn committing(&self) -> impl Iterator<Item = Slot> {
         self.group
             .iter()
             .filter(|_| self.stage == Stage::HeaderSync)
@@ -130,7 +130,7 @@ impl ReplicaSlots {
         &mut self,
         device: &mut Device,
         index: &Index,
-        unlinks: &[u32],
+        unlinks: &[Slot],
         may_drop: bool,
         out: &mut Vec<StoreCommand>,
     ) {
@@ -178,7 +178,7 @@ impl ReplicaSlots {
     }
 
     /// Adds unlinks for the slots that the group does not already change.
-    fn plan_unlinks(&mut self, index: &Index, slots: &[u32]) {
+    fn plan_unlinks(&mut self, index: &Index, slots: &[Slot]) {
         for &slot in slots {
             let busy = self.group.iter().any(|i| i.slot == slot);
             if let Some(r) = index.by_slot(slot).filter(|_| !busy) {
@@ -197,11 +197,11 @@ impl ReplicaSlots {
     }
 
     /// Schedules the repair of a slot. Returns false if the slot is being written.
-    pub(super) fn mark_corrupt(&mut self, slot: u32) -> bool {
+    pub(super) fn mark_corrupt(&mut self, slot: Slot) -> bool {
         !self.is_changing(slot) && self.corrupt.insert(slot)
     }
 
-    fn is_changing(&self, slot: u32) -> bool {
+    fn is_changing(&self, slot: Slot) -> bool {
         self.group.iter().any(|item| item.slot == slot)
     }
 
@@ -270,9 +270,7 @@ impl ReplicaSlots {
         } = &request
             && current.is_none()
         {
-            let slot = self
-                .free_slot(&device.geometry, index)
-                .ok_or(StoreError::NoSpace)?;
+            let slot = self.free_slot(index).ok_or(StoreError::NoSpace)?;
             let mut header = ReplicaHeader {
                 replica: device.superblock.next_replica,
                 volume,
@@ -375,8 +373,8 @@ impl ReplicaSlots {
         }))
     }
 
-    fn free_slot(&self, geometry: &Geometry, index: &Index) -> Option<u32> {
-        (0..geometry.slot_count).find(|slot| {
+    fn free_slot(&self, index: &Index) -> Option<Slot> {
+        index.slots().find(|slot| {
             index.by_slot(*slot).is_none() && self.group.iter().all(|item| item.slot != *slot)
         })
     }
@@ -386,7 +384,7 @@ impl ReplicaSlots {
         let mut writes = Vec::new();
         for item in &self.group {
             if let Some((bytes, _)) = &item.body {
-                let offset = device.geometry.slot_offset(item.slot)
+                let offset = item.slot.offset(&device.geometry)
                     + ReplicaHeader::body_offset(item.header.body_area);
                 let length = bytes.len().next_multiple_of(crate::format::IO_BLOCK);
                 let mut buffer = ashlar_platform::buffer::AlignedBuffer::zeroed(length);
@@ -407,7 +405,7 @@ impl ReplicaSlots {
             let block = block_of(&item.header.encode());
             debug_assert!(block.len() >= SECTOR);
             for copy in ReplicaHeader::COPIES {
-                writes.push((device.geometry.slot_offset(item.slot) + copy, block.clone()));
+                writes.push((item.slot.offset(&device.geometry) + copy, block.clone()));
             }
         }
         self.write_all(&mut device.io, writes, out);

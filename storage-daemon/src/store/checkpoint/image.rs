@@ -3,11 +3,11 @@
 use crate::format::{
     CheckpointChange, CheckpointEntry, ENTRY_FRAGMENTS_MAX, Fragment, FrameBuilder,
 };
-use crate::store::index::Index;
 use crate::store::index::replica::{Fragments, Replica};
+use crate::store::index::{Index, Slot};
 
 /// The next chunk to encode: (slot, chunk).
-pub(super) type Cursor = (u32, u32);
+pub(super) type Cursor = (Slot, u32);
 
 /// Encodes one step's worth of the index. Returns where to continue, or `None` at the end.
 pub(super) fn encode_from(
@@ -16,7 +16,7 @@ pub(super) fn encode_from(
     step_bytes: usize,
     frames: &mut FrameBuilder,
 ) -> Option<Cursor> {
-    for replica in index.replicas.iter().skip(slot as usize).flatten() {
+    for replica in index.slots_from(slot).filter_map(|at| index.by_slot(at)) {
         let from = if replica.slot == slot { chunk } else { 0 };
         if from == 0 {
             encode_bounds(replica, frames);

@@ -26,6 +26,7 @@ use crate::store::device::Device;
 use crate::store::device::io_queue::IoOwner;
 use crate::store::device::superblock::SuperblockAction;
 use crate::store::device::sync::SyncAction;
+use crate::store::index::Slot;
 use crate::store::load::Load;
 use crate::store::space::allocator::Allocator;
 use crate::store::space::high_water::HIGH_WATER_FIRST;
@@ -70,7 +71,7 @@ pub(crate) struct Checkpointer {
     /// Pages to free after the next superblock update.
     retired: Vec<u32>,
     /// The chunks of an interrupted pass, which the chain may describe wrongly: (slot, chunk).
-    stale: BTreeSet<(u32, u32)>,
+    stale: BTreeSet<(Slot, u32)>,
     /// A pass is between its intent and the end of its commit.
     is_held: bool,
     /// A frame is corrupt, and no image has begun since that was found.
@@ -83,7 +84,7 @@ impl Checkpointer {
     pub(crate) fn resume(
         root: CheckpointRoot,
         pages: Vec<u32>,
-        stale: BTreeSet<(u32, u32)>,
+        stale: BTreeSet<(Slot, u32)>,
     ) -> Self {
         Self {
             pages,
@@ -212,7 +213,7 @@ impl Checkpointer {
     ) {
         let Image { start, cursor } = self.image.unwrap_or(Image {
             start: self.pages.len().saturating_sub(1),
-            cursor: (0, 0),
+            cursor: (Slot::FIRST, 0),
         });
         let mut frames = FrameBuilder::default();
         let next = image::encode_from(

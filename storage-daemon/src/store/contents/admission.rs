@@ -16,7 +16,7 @@ use super::Contents;
 use crate::format::ENTRY_BYTES;
 use crate::store::api::{StoreConfig, StoreError};
 use crate::store::index::placement::Target;
-use crate::store::index::{Index, PAGE, PageKey};
+use crate::store::index::{Index, PAGE, PageKey, Slot};
 use crate::store::request::{Staged, Stop};
 use crate::store::wal::Wal;
 
@@ -36,7 +36,7 @@ pub(crate) struct WritePart {
 #[inline]
 pub(crate) fn parts_of(
     index: &Index,
-    slot: u32,
+    slot: Slot,
     write: &wire::Write,
     is_accepted: impl Fn(usize) -> bool,
 ) -> impl Iterator<Item = WritePart> {
@@ -77,7 +77,7 @@ fn record_bytes(records: usize, blocks: usize) -> usize {
 }
 
 /// Whether to stage the whole pages of a write.
-pub(crate) fn may_redirect(contents: &Contents, slot: u32, write: &wire::Write) -> bool {
+pub(crate) fn may_redirect(contents: &Contents, slot: Slot, write: &wire::Write) -> bool {
     let (mut whole, mut beside, mut replaces) = (0, 0, false);
     for WritePart {
         places,

@@ -14,7 +14,7 @@ use super::Contents;
 use super::resolve::Resolved;
 use crate::format::{Record, RecordKind};
 use crate::store::api::StoreStats;
-use crate::store::index::{BlockKey, Overlay, PAGE, PageKey, Place};
+use crate::store::index::{BlockKey, Overlay, PAGE, PageKey, Place, Slot};
 use crate::store::request::Staged;
 
 impl Contents {
@@ -22,7 +22,7 @@ impl Contents {
     pub(crate) fn append_run(
         &mut self,
         stats: &mut StoreStats,
-        slot: u32,
+        slot: Slot,
         number: u64,
         write: &wire::Write,
         layer: u32,
@@ -77,7 +77,7 @@ impl Contents {
     pub(crate) fn append_redirect(
         &mut self,
         stats: &mut StoreStats,
-        slot: u32,
+        slot: Slot,
         number: u64,
         (chunk, layer): (ChunkIndex, SnapshotNumber),
         staged: &Staged,
@@ -123,7 +123,7 @@ impl Contents {
     pub(crate) fn append_trim(
         &mut self,
         now: Time,
-        slot: u32,
+        slot: Slot,
         number: u64,
         range: BlockRange,
         layer: SnapshotNumber,

@@ -19,7 +19,7 @@ use crate::store::damage::{DATA_IN_PLACE, casts_doubt};
 use crate::store::index::chunk::Chunk;
 use crate::store::index::replica::Replica;
 use crate::store::index::sector_cache::SectorCache;
-use crate::store::index::{BlockKey, Index, Overlay, Place};
+use crate::store::index::{BlockKey, Index, Overlay, Place, Slot};
 use crate::store::wal::Wal;
 
 pub(crate) const ABSENT: Resolved = Resolved {
@@ -190,7 +190,7 @@ impl Contents {
     #[inline]
     pub(crate) fn resolve(
         &mut self,
-        slot: u32,
+        slot: Slot,
         read: &wire::Read,
         block: u16,
     ) -> Result<Resolved, u32> {
@@ -212,7 +212,7 @@ impl Contents {
     #[inline]
     pub(crate) fn resolve_for_client(
         &mut self,
-        slot: u32,
+        slot: Slot,
         read: &wire::Read,
         block: u16,
     ) -> Result<Resolved, u32> {

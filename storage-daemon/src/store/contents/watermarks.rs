@@ -12,6 +12,7 @@ use super::admission::admit_wal;
 use crate::format::{ENTRY_BYTES, Record, RecordKind};
 use crate::store::api::{StoreCommand, StoreConfig, StoreError};
 use crate::store::device::Device;
+use crate::store::index::Slot;
 use crate::store::index::replica::Replica;
 
 use crate::store::request::{Ack, Answer, Stop};
@@ -59,7 +60,7 @@ pub(crate) fn append_watermarks(
         let first = r.watermark_batch == 0 && freed != 0 && !r.highest.is_zero();
         r.watermark_dirty || lost || first
     };
-    for slot in 0..contents.index.replicas.len() as u32 {
+    for slot in contents.index.slots() {
         if contents.index.by_slot(slot).is_some_and(due) {
             contents.wal.make_room_for(device, WATERMARK_BYTES, out);
             append_watermark(contents, slot);
@@ -67,7 +68,7 @@ pub(crate) fn append_watermarks(
     }
 }
 
-fn append_watermark(contents: &mut Contents, slot: u32) {
+fn append_watermark(contents: &mut Contents, slot: Slot) {
     let batch = contents.wal.next_sequence();
     let Some(r) = contents.index.by_slot_mut(slot) else {
         return;

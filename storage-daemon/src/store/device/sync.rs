@@ -12,6 +12,7 @@ use ashlar_platform::disk::DiskCommand;
 use super::io_queue::{IoOwner, IoQueue};
 use super::pacing::Pacer;
 use crate::store::api::StoreCommand;
+use crate::store::index::Slot;
 use crate::store::request::{Answer, respond};
 use crate::store::wal::Wal;
 
@@ -24,7 +25,7 @@ pub(crate) enum SyncAction {
     WriteBack,
     Checkpoint,
     /// Slot and number of the replica.
-    Flatten(u32, u64),
+    Flatten(Slot, u64),
     HighWater,
     /// No action beyond advancing the durable sequence.
     Marker,

@@ -16,8 +16,8 @@ use ashlar_proto::ids::{ChunkIndex, DiskId, Epoch, Incarnation, ReplicaState, Sn
 use ashlar_proto::wire::FenceLink;
 use smallvec::SmallVec;
 
-use super::Index;
 use super::replica::{Flatten, Replica};
+use super::{Index, Slot};
 use crate::format::{Link, ReplicaHeader, Superblock};
 use crate::store::api::StoreError;
 
@@ -25,7 +25,7 @@ use crate::store::api::StoreError;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Base {
     /// Slot of the parent's replica.
-    pub(crate) slot: u32,
+    pub(crate) slot: Slot,
     /// The parent's snapshot: its layers below are seen.
     pub(crate) number: u32,
 }
@@ -40,7 +40,7 @@ impl Index {
 
     /// The replicas that a replica inherits from, nearest first, each with the number at which it
     /// is seen.
-    pub(crate) fn bases(&self, slot: u32) -> SmallVec<[Base; 2]> {
+    pub(crate) fn bases(&self, slot: Slot) -> SmallVec<[Base; 2]> {
         let mut bases = SmallVec::new();
         let mut at = self.by_slot(slot).and_then(|r| r.base);
         while let Some(base) = at {
@@ -51,13 +51,13 @@ impl Index {
     }
 
     /// Whether some replica is linked to that in a slot.
-    pub(crate) fn has_clones(&self, slot: u32) -> bool {
+    pub(crate) fn has_clones(&self, slot: Slot) -> bool {
         let mut replicas = self.replicas.iter().flatten();
         replicas.any(|r| r.base.is_some_and(|b| b.slot == slot))
     }
 
     /// The pages of a chunk of which something may be inherited: a bit for each.
-    pub(crate) fn inherited_pages(&self, slot: u32, chunk: u32) -> u64 {
+    pub(crate) fn inherited_pages(&self, slot: Slot, chunk: u32) -> u64 {
         self.bases(slot).iter().fold(0, |mask, base| {
             let chunk = self.by_slot(base.slot).and_then(|r| r.chunks.get(chunk));
             mask | chunk.map_or(0, |c| c.occupied(0..=base.number.saturating_sub(1)))
@@ -70,7 +70,7 @@ impl Index {
     /// inherits nothing it may be the source of another replica that does.
     pub(crate) fn inherits_unsettled(
         &self,
-        slot: u32,
+        slot: Slot,
         chunk: ChunkIndex,
         own: &Superblock,
     ) -> bool {
@@ -134,7 +134,7 @@ impl Index {
     /// its parent.
     pub(crate) fn resolve_links(&mut self, superblock: &Superblock) -> bool {
         let mut lost = false;
-        for slot in 0..self.replicas.len() as u32 {
+        for slot in self.slots() {
             let link = self.by_slot(slot).and_then(|r| r.header.link);
             let Some(link) = link else { continue };
             let base = self.base_of(&link);
@@ -182,7 +182,7 @@ impl Index {
         counts.max().unwrap_or(0)
     }
 
-    pub(crate) fn next_inherited_chunk(&self, slot: u32, from: u32) -> Option<u32> {
+    pub(crate) fn next_inherited_chunk(&self, slot: Slot, from: u32) -> Option<u32> {
         let bases = self.bases(slot);
         let firsts = bases.iter().filter_map(|base| {
             let parent = self.by_slot(base.slot)?;
@@ -194,7 +194,7 @@ impl Index {
         firsts.min()
     }
 
-    pub(crate) fn set_flatten(&mut self, slot: u32, state: Flatten) {
+    pub(crate) fn set_flatten(&mut self, slot: Slot, state: Flatten) {
         if let Some(replica) = self.by_slot_mut(slot) {
             replica.flatten = Some(state);
         }

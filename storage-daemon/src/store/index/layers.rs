@@ -8,8 +8,8 @@ use ashlar_platform::mutants::{PlantedBug, planted};
 use ashlar_proto::ids::{SnapshotNumber, Version};
 use ashlar_proto::layers::LayerList;
 
-use super::Index;
 use super::replica::Replica;
+use super::{Index, Slot};
 use crate::format::Superblock;
 use crate::store::api::{LayerProgress, PullBlock, StoreRequest};
 use crate::store::wal::Wal;
@@ -64,7 +64,7 @@ impl Index {
 
     /// Finds the coalescing work of all replicas after recovery.
     pub(crate) fn find_garbage(&mut self) {
-        for slot in 0..self.replicas.len() as u32 {
+        for slot in self.slots() {
             let chunks = self
                 .by_slot(slot)
                 .into_iter()
@@ -80,7 +80,7 @@ impl Index {
     }
 
     /// Installs a newer, durable layer list, and schedules the work on the classes that it joins.
-    pub(crate) fn adopt_layers(&mut self, slot: u32, list: LayerList, wal: &mut Wal) {
+    pub(crate) fn adopt_layers(&mut self, slot: Slot, list: LayerList, wal: &mut Wal) {
         let Some(replica) = self.by_slot_mut(slot) else {
             return;
         };

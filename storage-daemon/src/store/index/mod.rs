@@ -27,6 +27,7 @@ pub(super) mod replica;
 pub(super) mod reviews;
 pub(super) mod sector_cache;
 mod sector_codec;
+mod slot;
 pub(super) mod tombstones;
 pub(super) mod trims;
 
@@ -45,6 +46,7 @@ use crate::store::space::allocator::Allocator;
 use crate::store::writeback::page_plans::PagePlan;
 use page_map::PageMap;
 use replica::Replica;
+pub(crate) use slot::Slot;
 use tombstones::Tombstones;
 use trims::Trims;
 
@@ -64,7 +66,7 @@ pub(crate) fn pages_of(first: u16, end: u16) -> u64 {
 /// A block of a layer of a chunk of the replica in a slot.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub(crate) struct BlockKey {
-    pub(crate) slot: u32,
+    pub(crate) slot: Slot,
     pub(crate) chunk: u32,
     pub(crate) layer: u32,
     pub(crate) block: u16,
@@ -92,7 +94,7 @@ impl BlockKey {
 /// A page likewise.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub(crate) struct PageKey {
-    pub(crate) slot: u32,
+    pub(crate) slot: Slot,
     pub(crate) chunk: u32,
     pub(crate) layer: u32,
     pub(crate) page: u8,
@@ -302,8 +304,8 @@ pub(crate) struct Rewrite {
 #[derive(Default)]
 pub(crate) struct Index {
     pub(crate) replicas: Vec<Option<Box<Replica>>>,
-    pub(crate) by_volume: FxHashMap<VolumeId, u32>,
-    pub(crate) by_number: FxHashMap<u64, u32>,
+    pub(crate) by_volume: FxHashMap<VolumeId, Slot>,
+    pub(crate) by_number: FxHashMap<u64, Slot>,
     pub(crate) pages: PageMap<PageRef>,
     /// The sums of [`Trims::len`], [`Trims::stored`] and [`Trims::logged`].
     tombstones: u64,
@@ -329,29 +331,33 @@ impl Index {
     }
 
     #[inline]
-    pub(crate) fn by_slot(&self, slot: u32) -> Option<&Replica> {
-        self.replicas.get(slot as usize)?.as_deref()
+    pub(crate) fn by_slot(&self, slot: Slot) -> Option<&Replica> {
+        self.replicas.get(slot.position())?.as_deref()
     }
 
     #[inline]
-    pub(crate) fn by_slot_mut(&mut self, slot: u32) -> Option<&mut Replica> {
-        self.replicas.get_mut(slot as usize)?.as_deref_mut()
+    pub(crate) fn by_slot_mut(&mut self, slot: Slot) -> Option<&mut Replica> {
+        self.replicas.get_mut(slot.position())?.as_deref_mut()
     }
 
     pub(crate) fn add(&mut self, replica: Replica) {
         let slot = replica.slot;
         self.by_volume.insert(replica.header.volume, slot);
         self.by_number.insert(replica.header.replica, slot);
-        if self.replicas.len() <= slot as usize {
-            self.replicas.resize_with(slot as usize + 1, || None);
+        if self.replicas.len() <= slot.position() {
+            self.replicas.resize_with(slot.position() + 1, || None);
         }
-        self.replicas[slot as usize] = Some(Box::new(replica));
+        self.replicas[slot.position()] = Some(Box::new(replica));
     }
 
     /// Takes a replica out with everything that the overlay holds of it; returns its pages.
-    pub(crate) fn remove(&mut self, slot: u32, allocator: &mut Allocator) -> Vec<u32> {
+    pub(crate) fn remove(&mut self, slot: Slot, allocator: &mut Allocator) -> Vec<u32> {
         self.edit_trims(slot, |trims| *trims = Trims::default());
-        let Some(replica) = self.replicas.get_mut(slot as usize).and_then(Option::take) else {
+        let Some(replica) = self
+            .replicas
+            .get_mut(slot.position())
+            .and_then(Option::take)
+        else {
             return Vec::new();
         };
         self.by_volume.remove(&replica.header.volume);
@@ -393,7 +399,7 @@ impl Index {
     /// write-back may have freed only a pack slot for them.
     pub(crate) fn drop_unused_reservations(&mut self, allocator: &mut Allocator) {
         for (key, page) in self.pages.iter_mut().filter(|(_, page)| page.reserved) {
-            let replica = self.replicas[key.slot as usize].as_deref();
+            let replica = self.replicas[key.slot.position()].as_deref();
             if replica.is_some_and(|r| page.written() & !r.placed_blocks(*key) == 0) {
                 page.reserved = false;
                 allocator.unreserve();
@@ -404,7 +410,7 @@ impl Index {
     /// Changes the tombstones of one layer of a chunk.
     pub(crate) fn edit_tombstones(
         &mut self,
-        slot: u32,
+        slot: Slot,
         chunk: u32,
         layer: u32,
         change: impl FnOnce(&mut Tombstones),
@@ -414,8 +420,8 @@ impl Index {
     }
 
     /// Changes a replica's tombstones, and keeps the disk's sums.
-    pub(crate) fn edit_trims(&mut self, slot: u32, change: impl FnOnce(&mut Trims)) {
-        if let Some(Some(replica)) = self.replicas.get_mut(slot as usize) {
+    pub(crate) fn edit_trims(&mut self, slot: Slot, change: impl FnOnce(&mut Trims)) {
+        if let Some(Some(replica)) = self.replicas.get_mut(slot.position()) {
             let trims = &mut replica.trims;
             invariant!(
                 self.tombstones >= trims.len()
@@ -449,15 +455,15 @@ impl Index {
 
     /// The table now includes all pending removals.
     pub(crate) fn clear_removals(&mut self) {
-        for slot in 0..self.replicas.len() as u32 {
+        for slot in self.slots() {
             self.edit_trims(slot, Trims::clear_removals);
         }
     }
 
     /// Wakes the reviews of a replica whose slot is changing, and of its clones (C5).
-    pub(crate) fn wake_reviews(&mut self, changed: u32) {
+    pub(crate) fn wake_reviews(&mut self, changed: Slot) {
         self.table_needs_check = true;
-        for slot in 0..self.replicas.len() as u32 {
+        for slot in self.slots() {
             if self.by_slot(slot).is_some_and(|r| r.trims.stored() > 0)
                 && (slot == changed || self.bases(slot).iter().any(|base| base.slot == changed))
             {
@@ -578,13 +584,13 @@ impl Index {
     /// block whose version may be higher (R7 can lower versions).
     pub(crate) fn apply_trim(
         &mut self,
-        slot: u32,
+        slot: Slot,
         range: BlockRange,
         layer: SnapshotNumber,
         version: Version,
         batch: u64,
     ) {
-        let Some(replica) = self.replicas[slot as usize].as_deref_mut() else {
+        let Some(replica) = self.replicas[slot.position()].as_deref_mut() else {
             return;
         };
         let (chunk, layer) = (range.chunk.0, layer.0);

@@ -62,12 +62,13 @@ impl<V> Default for PageMap<V> {
 /// Neighbours in any direction lie in different ones.
 #[inline]
 fn shard_of(key: &PageKey) -> usize {
-    (key.slot ^ key.chunk ^ key.layer ^ u32::from(key.page)) as usize % SHARDS
+    (key.slot.number() ^ key.chunk ^ key.layer ^ u32::from(key.page)) as usize % SHARDS
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::store::index::Slot;
 
     #[test]
     fn however_pages_are_written_no_shard_has_much_more_than_its_share() {
@@ -79,7 +80,7 @@ mod tests {
             let key = |n: u32| {
                 let (chunk, layer, page): (u32, u32, u32) = place(n);
                 PageKey {
-                    slot: 1,
+                    slot: Slot::FIRST,
                     chunk,
                     layer,
                     page: page as u8,

@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 
 use super::chunk::ALL_LAYERS;
 use super::packs::DENSE_BLOCKS;
-use super::{BlockKey, Index, NO_PAGE, PageKey};
+use super::{BlockKey, Index, NO_PAGE, PageKey, Slot};
 use crate::format::bits;
 
 /// With more layers than this in a page, updates go to the highest, where they need no erasures.
@@ -148,7 +148,7 @@ impl Index {
     }
 
     /// The fragmented pages of a chunk, by canonical key.
-    pub(crate) fn fragmented_pages(&self, slot: u32, index: u32) -> Vec<PageKey> {
+    pub(crate) fn fragmented_pages(&self, slot: Slot, index: u32) -> Vec<PageKey> {
         let mut found = Vec::new();
         let Some((replica, chunk)) = self
             .by_slot(slot)

@@ -11,7 +11,6 @@ use ashlar_proto::ids::{BLOCK_SIZE, BLOCKS_PER_PAGE, Epoch, SnapshotNumber, Vers
 use ashlar_proto::layers::LayerList;
 use smallvec::SmallVec;
 
-use super::PageKey;
 use super::backlog::Backlog;
 use super::bounds::VersionBounds;
 use super::chunk::{ALL_LAYERS, Chunk, Layers};
@@ -20,6 +19,7 @@ use super::clones::Base;
 use super::packs::Packs;
 use super::reviews::ReviewAt;
 use super::trims::Trims;
+use super::{PageKey, Slot};
 use crate::format::{Fingerprint, Fragment, ReplicaHeader, Superblock};
 use crate::store::api::ReplicaInfo;
 
@@ -29,7 +29,7 @@ pub(crate) type Fragments = SmallVec<[Fragment; 2]>;
 /// A replica.
 #[derive(Clone, Debug)]
 pub(crate) struct Replica {
-    pub(crate) slot: u32,
+    pub(crate) slot: Slot,
     pub(crate) header: ReplicaHeader,
     pub(crate) descriptor: Option<VolumeDescriptor>,
     /// The newest layer list; that of the descriptor, if there is one.
@@ -58,7 +58,7 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    pub(crate) fn new(slot: u32, header: ReplicaHeader) -> Self {
+    pub(crate) fn new(slot: Slot, header: ReplicaHeader) -> Self {
         Self {
             slot,
             header,

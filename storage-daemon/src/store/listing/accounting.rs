@@ -30,7 +30,7 @@ use crate::store::contents::sector_loader::SECTORS_MAX;
 use crate::store::index::chunk::{ALL_LAYERS, Layers};
 use crate::store::index::packs::DENSE_BLOCKS;
 use crate::store::index::replica::Replica;
-use crate::store::index::{BlockKey, Index, NO_PAGE, PageKey};
+use crate::store::index::{BlockKey, Index, NO_PAGE, PageKey, Slot};
 
 /// Lookup budget of one response.
 const LOOKUPS_PER_PART: usize = 8192;
@@ -311,7 +311,7 @@ pub(super) fn count_space(
 /// Counts a chunk from page `from`. Returns the page to resume at, if unfinished.
 fn count_chunk(
     contents: &mut Contents,
-    (slot, chunk): (u32, u32),
+    (slot, chunk): (Slot, u32),
     from: u8,
     live: &[SnapshotNumber],
     count: &mut Count,

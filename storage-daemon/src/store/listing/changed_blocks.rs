@@ -19,7 +19,7 @@ use crate::store::api::{BlockListOrder, BlockRun, BlockRuns, StoreError, StoreRe
 use crate::store::contents::Contents;
 use crate::store::contents::resolve::Resolved;
 use crate::store::index::replica::Replica;
-use crate::store::index::{BlockKey, Index};
+use crate::store::index::{BlockKey, Index, Slot};
 
 /// Maximum chunks per response.
 pub(crate) const CHUNKS_PER_PART: usize = 16;
@@ -128,7 +128,7 @@ pub(super) fn list_blocks(
 }
 
 /// Pages of a chunk in which blocks may differ.
-fn pages_between(index: &Index, slot: u32, chunk: u32, span: Span) -> u64 {
+fn pages_between(index: &Index, slot: Slot, chunk: u32, span: Span) -> u64 {
     let floor = span.older.map_or(0, |older| older.saturating_add(1));
     let own = index
         .by_slot(slot)
@@ -146,7 +146,7 @@ fn pages_between(index: &Index, slot: u32, chunk: u32, span: Span) -> u64 {
 /// The runs of a chunk, ascending; or sectors to read first.
 fn chunk_runs(
     contents: &mut Contents,
-    slot: u32,
+    slot: Slot,
     chunk: u32,
     span: Span,
 ) -> Result<Vec<BlockRun>, SmallVec<[u32; 8]>> {
@@ -174,7 +174,7 @@ fn chunk_runs(
 /// Whether a changed block has data; `None` if it did not change.
 fn data_if_changed(
     contents: &mut Contents,
-    slot: u32,
+    slot: Slot,
     chunk: u32,
     block: u16,
     span: Span,

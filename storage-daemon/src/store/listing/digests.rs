@@ -18,8 +18,8 @@ use super::{
 use crate::format::{Fingerprint, bits, mix};
 use crate::store::api::StoreReply;
 use crate::store::contents::Contents;
-use crate::store::index::PageKey;
 use crate::store::index::chunk::{ALL_LAYERS, Chunk, Layers};
+use crate::store::index::{PageKey, Slot};
 
 /// Read-ahead limit in sector blocks: the need of one fully fragmented chunk.
 const SECTORS_TOGETHER: usize = 64;
@@ -63,7 +63,7 @@ pub(super) fn list_digests(
 /// Extends `need` with the sector blocks of following chunks, up to a limit.
 fn sectors_with_next(
     contents: &mut Contents,
-    slot: u32,
+    slot: Slot,
     mut need: Need,
     next: &[u32],
     lookups_max: u64,
@@ -85,7 +85,7 @@ fn sectors_with_next(
 }
 
 /// `None` for an empty chunk.
-fn chunk_digest(contents: &mut Contents, slot: u32, chunk: u32) -> Result<Option<u64>, Need> {
+fn chunk_digest(contents: &mut Contents, slot: Slot, chunk: u32) -> Result<Option<u64>, Need> {
     let list = |contents: &mut Contents| {
         chunk_entries(contents, (slot, chunk), true, SnapshotNumber(0), usize::MAX)
     };
@@ -102,7 +102,7 @@ fn chunk_digest(contents: &mut Contents, slot: u32, chunk: u32) -> Result<Option
 }
 
 /// Corrects the stored fingerprint for pages that are logged, trimmed, inherited or fragmented.
-fn derive_digest(contents: &mut Contents, slot: u32, chunk: u32) -> Result<Fingerprint, Need> {
+fn derive_digest(contents: &mut Contents, slot: Slot, chunk: u32) -> Result<Fingerprint, Need> {
     let index = &contents.index;
     let Some(replica) = index.by_slot(slot) else {
         return Ok(Fingerprint::default());
@@ -144,7 +144,7 @@ fn derive_digest(contents: &mut Contents, slot: u32, chunk: u32) -> Result<Finge
 
 /// Recomputes a chunk's fingerprint if its sectors are cached. Scrubs thus correct one that a lost
 /// write has made wrong.
-pub(super) fn refresh_fingerprint(contents: &mut Contents, slot: u32, chunk: u32) {
+pub(super) fn refresh_fingerprint(contents: &mut Contents, slot: Slot, chunk: u32) {
     if let Ok(fingerprint) = stored_fingerprint(contents, slot, chunk, &[(ALL_LAYERS, u64::MAX)])
         && let Some(chunk) = contents
             .index
@@ -158,7 +158,7 @@ pub(super) fn refresh_fingerprint(contents: &mut Contents, slot: u32, chunk: u32
 /// The fingerprint of the fragments in some layers and pages.
 fn stored_fingerprint(
     contents: &mut Contents,
-    slot: u32,
+    slot: Slot,
     chunk: u32,
     parts: &[(Layers, u64)],
 ) -> Result<Fingerprint, Need> {

@@ -28,7 +28,7 @@ use crate::store::contents::sector_loader::SectorLoader;
 use crate::store::device::Device;
 use crate::store::index::chunk::ALL_LAYERS;
 use crate::store::index::replica::Replica;
-use crate::store::index::{BlockKey, Index, PageKey};
+use crate::store::index::{BlockKey, Index, PageKey, Slot};
 use crate::store::request::{Ack, Answer, Pending, respond};
 use accounting::count_space;
 use changed_blocks::list_blocks;
@@ -115,7 +115,7 @@ fn chunks_of(
     group: (u32, u32),
     above: Option<Version>,
     from: u32,
-) -> Result<(u32, Vec<u32>), ListStop> {
+) -> Result<(Slot, Vec<u32>), ListStop> {
     let replica = index
         .replica(volume)
         .ok_or(ListStop::Refuse(StoreError::UnknownVolume))?;
@@ -174,7 +174,7 @@ fn by_class(
 /// there are `most`, the layers above are left out.
 fn chunk_entries(
     contents: &mut Contents,
-    (slot, chunk): (u32, u32),
+    (slot, chunk): (Slot, u32),
     inherited: bool,
     from: SnapshotNumber,
     most: usize,
@@ -201,7 +201,7 @@ fn chunk_entries(
 /// Like [`chunk_entries`], for the given pages.
 fn page_entries(
     contents: &mut Contents,
-    (slot, chunk): (u32, u32),
+    (slot, chunk): (Slot, u32),
     classes: &PagesByClass,
     inherited: bool,
     most: usize,

@@ -13,10 +13,10 @@ use crate::format::{
 use crate::store::checkpoint::Checkpointer;
 use crate::store::device::Device;
 use crate::store::index::chunk::Chunk;
-use crate::store::index::{Index, PageKey};
+use crate::store::index::{Index, PageKey, Slot};
 
 /// Replica slots by physical page.
-pub(super) type PageOwners = BTreeMap<u32, BTreeSet<u32>>;
+pub(super) type PageOwners = BTreeMap<u32, BTreeSet<Slot>>;
 
 /// The pages of an interrupted write-back pass.
 #[derive(Default)]

@@ -46,8 +46,8 @@ use crate::store::device::losses::Losses;
 use crate::store::device::superblock::SuperblockAction;
 use crate::store::device::sync::SyncAction;
 use crate::store::device::{Device, block_of};
-use crate::store::index::Index;
 use crate::store::index::sector_cache::{SECTORS_PER_BLOCK, SectorCache};
+use crate::store::index::{Index, Slot};
 use slots::{SlotFixes, write_slots};
 
 /// Reads in flight.
@@ -114,7 +114,7 @@ pub(crate) struct Recovery {
     superblocks: Vec<(Superblock, Option<LossRecord>)>,
     format_error: Option<FormatError>,
     slots: SlotFixes,
-    bodies: BTreeMap<u32, ReplicaHeader>,
+    bodies: BTreeMap<Slot, ReplicaHeader>,
     loader: Option<checkpoint::CheckpointLoader>,
     checkpointer: Checkpointer,
     table: Option<tombstones::TableLoader>,
@@ -141,7 +141,7 @@ pub(crate) struct Recovery {
     /// What a discarded checkpoint knew of the pages of its intent.
     owners: checkpoint::PageOwners,
     /// The slots of replicas that have lost a sector, their headers or their descriptor.
-    victims: BTreeSet<u32>,
+    victims: BTreeSet<Slot>,
     damage: bool,
     loss: Loss,
     /// The damage may exceed `loss`.
@@ -231,18 +231,19 @@ impl Recovery {
             }
             Step::Superblocks => {
                 self.adopt_superblock(device, contents)?;
-                for slot in 0..device.geometry.slot_count {
-                    let at = device.geometry.slot_offset(slot);
-                    self.reads.push_back((slot.into(), at, 2 * IO_BLOCK as u64));
+                for slot in contents.index.slots() {
+                    let at = slot.offset(&device.geometry);
+                    self.reads
+                        .push_back((slot.number().into(), at, 2 * IO_BLOCK as u64));
                 }
                 Step::Slots
             }
             Step::Slots => {
                 for (slot, header) in &self.bodies {
-                    let at = device.geometry.slot_offset(*slot)
+                    let at = slot.offset(&device.geometry)
                         + ReplicaHeader::body_offset(header.body_area);
                     let length = u64::from(header.body_bytes).next_multiple_of(IO_BLOCK as u64);
-                    self.reads.push_back(((*slot).into(), at, length));
+                    self.reads.push_back((slot.number().into(), at, length));
                 }
                 Step::Bodies
             }

@@ -17,7 +17,7 @@ use crate::format::{
 use crate::store::device::Device;
 use crate::store::index::replica::Replica;
 use crate::store::index::sector_cache::SECTORS_PER_BLOCK;
-use crate::store::index::{Index, PageKey};
+use crate::store::index::{Index, PageKey, Slot};
 
 /// The state of a scan.
 #[derive(Default)]
@@ -73,7 +73,7 @@ impl SectorScan {
     }
 
     /// The slots of the replicas with a corrupt sector. `None` if a sector's owner is unknown.
-    pub(super) fn victims(&self, owners: &PageOwners) -> Option<BTreeSet<u32>> {
+    pub(super) fn victims(&self, owners: &PageOwners) -> Option<BTreeSet<Slot>> {
         let mut victims = BTreeSet::new();
         for page in &self.corrupt {
             victims.extend(owners.get(page)?);

@@ -12,18 +12,18 @@ use crate::format::{IO_BLOCK, ReplicaHeader, Superblock, decode_body};
 use crate::store::api::StoreCommand;
 use crate::store::device::io_queue::IoOwner;
 use crate::store::device::{Device, block_of};
-use crate::store::index::Index;
 use crate::store::index::replica::Replica;
+use crate::store::index::{Index, Slot};
 
 /// Slots that need repair.
 #[derive(Default)]
 pub(crate) struct SlotFixes {
     /// Header copies read individually so far.
-    copies: BTreeMap<u32, Vec<Option<ReplicaHeader>>>,
+    copies: BTreeMap<Slot, Vec<Option<ReplicaHeader>>>,
     /// Neither copy is valid.
-    corrupt: Vec<u32>,
+    corrupt: Vec<Slot>,
     /// A copy differs from the header that applies.
-    mismatched: Vec<(u32, ReplicaHeader)>,
+    mismatched: Vec<(Slot, ReplicaHeader)>,
 }
 
 impl SlotFixes {
@@ -40,7 +40,9 @@ impl Recovery {
         id: u64,
         bytes: Option<&[u8]>,
     ) {
-        let slot = id as u32;
+        let Some(slot) = index.slot(id as u32) else {
+            return;
+        };
         let decode = |at: u64| {
             let copy = bytes.and_then(|b| b.get(at as usize..))?;
             ReplicaHeader::decode(copy, device.salt).ok()
@@ -55,7 +57,7 @@ impl Recovery {
         } else if bytes.is_none() {
             // Read each copy separately, so that a bad sector does not lose both.
             for copy in ReplicaHeader::COPIES {
-                let at = device.geometry.slot_offset(slot) + copy;
+                let at = slot.offset(&device.geometry) + copy;
                 self.reads.push_back((id | SINGLE, at, IO_BLOCK as u64));
             }
             return;
@@ -90,7 +92,7 @@ impl Recovery {
                 && !sources.any(|slot| self.victims.contains(&slot))
         };
         let intact = index.replicas.iter().flatten().filter(|r| is_intact(r));
-        let intact: BTreeSet<u32> = intact.map(|replica| replica.slot).collect();
+        let intact: BTreeSet<Slot> = intact.map(|replica| replica.slot).collect();
         let fixes = &mut self.slots.mismatched;
         fixes.retain(|(slot, _)| !intact.contains(slot));
         let replicas = index.replicas.iter_mut().flatten();
@@ -102,8 +104,8 @@ impl Recovery {
     }
 
     pub(super) fn on_body(&mut self, index: &mut Index, id: u64, bytes: Option<&[u8]>) {
-        let slot = id as u32;
-        let Some(h) = self.bodies.get(&slot) else {
+        let slot = index.slot(id as u32);
+        let Some((&slot, h)) = slot.and_then(|slot| self.bodies.get_key_value(&slot)) else {
             return;
         };
         let body = bytes
@@ -139,7 +141,7 @@ pub(super) fn write_slots(
     let mut writes = 0;
     for (slot, header) in corrupt.chain(fixes.mismatched.drain(..)) {
         for copy in ReplicaHeader::COPIES {
-            let offset = device.geometry.slot_offset(slot) + copy;
+            let offset = slot.offset(&device.geometry) + copy;
             device
                 .io
                 .write_block(IoOwner::Fix, offset, block_of(&header.encode()), out);

@@ -15,16 +15,16 @@ use crate::format::{FormatError, Record, RecordKind, TableReader};
 use crate::store::api::StoreError;
 use crate::store::contents::Contents;
 use crate::store::device::Device;
-use crate::store::index::Index;
 use crate::store::index::tombstones::STORED;
 use crate::store::index::trims::Trims;
+use crate::store::index::{Index, Slot};
 use crate::store::tombstones::TombstoneTable;
 
 /// The table as far as it is read.
 pub(super) struct TableLoader {
     reader: TableReader,
     /// The tombstones and their highest version, by replica slot.
-    replicas: BTreeMap<u32, (Trims, Version)>,
+    replicas: BTreeMap<Slot, (Trims, Version)>,
     is_unreadable: bool,
 }
 

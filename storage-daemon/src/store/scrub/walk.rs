@@ -18,6 +18,7 @@ use crate::store::contents::Contents;
 use crate::store::device::io_queue::IoOwner;
 use crate::store::device::superblock::SuperblockAction;
 use crate::store::device::{Device, block_of};
+use crate::store::index::Slot;
 use crate::store::index::sector_cache::SECTORS_PER_BLOCK;
 use crate::store::replica_slots::ReplicaSlots;
 
@@ -41,9 +42,11 @@ pub(super) enum Walk {
     FirstSecret,
     /// With the first copy, if that is intact.
     SecondSecret(Option<[u8; SECRET_LEN]>),
+    /// Before the slot with this number, if there is one.
+    NextSlot(u32),
     /// With the slot's version when the read was submitted.
-    Headers(u32, SlotVersion),
-    Body(u32, SlotVersion),
+    Headers(Slot, SlotVersion),
+    Body(Slot, SlotVersion),
     Table(TableReader),
     /// With the page of the first frame.
     Checkpoint(ChainReader, u32),
@@ -77,12 +80,13 @@ impl Walk {
                 },
                 Self::FirstSecret => return Some((SECRET_OFFSETS[0], IO_BLOCK)),
                 Self::SecondSecret(_) => return Some((SECRET_OFFSETS[1], IO_BLOCK)),
-                Self::Headers(slot, _) if *slot >= geometry.slot_count => {
-                    Self::table(device, contents)
-                }
+                Self::NextSlot(number) => match contents.index.slot(*number) {
+                    Some(slot) => Self::Headers(slot, None),
+                    None => Self::table(device, contents),
+                },
                 Self::Headers(slot, version) => {
                     *version = slot_version(contents, *slot);
-                    return Some((geometry.slot_offset(*slot), 2 * IO_BLOCK));
+                    return Some((slot.offset(geometry), 2 * IO_BLOCK));
                 }
                 Self::Body(slot, version) => match contents.index.by_slot(*slot) {
                     Some(replica) if replica.has_body() => {
@@ -90,9 +94,9 @@ impl Walk {
                         let area = ReplicaHeader::body_offset(replica.header.body_area);
                         let length =
                             (replica.header.body_bytes as usize).next_multiple_of(IO_BLOCK);
-                        return Some((geometry.slot_offset(*slot) + area, length));
+                        return Some((slot.offset(geometry) + area, length));
                     }
-                    _ => Self::Headers(*slot + 1, None),
+                    _ => Self::NextSlot(slot.number() + 1),
                 },
                 Self::Table(reader) => match reader.next_read() {
                     Some((page, length)) => return Some((geometry.page_offset(page), length)),
@@ -182,7 +186,7 @@ impl Walk {
                 None
             }
             Self::SecondSecret(first) => {
-                *self = Self::Headers(0, None);
+                *self = Self::NextSlot(0);
                 let (copy, secret) = match (first, s.secret_in(bytes)) {
                     (None, Some(secret)) => (0, secret),
                     (Some(secret), None) => (1, secret),
@@ -192,6 +196,8 @@ impl Walk {
                 s.device.io.write_block(IoOwner::Secret, offset, block, out);
                 Some("secret")
             }
+            // It has no read: `next_read` passes it.
+            Self::NextSlot(_) => None,
             Self::Headers(slot, version) => {
                 *self = Self::Body(slot, None);
                 let is_intact = ReplicaHeader::COPIES.into_iter().all(|at| {
@@ -202,7 +208,7 @@ impl Walk {
                 (!is_intact && s.repair_slot(slot, version)).then_some("slot header")
             }
             Self::Body(slot, version) => {
-                *self = Self::Headers(slot + 1, None);
+                *self = Self::NextSlot(slot.number() + 1);
                 let header = &s.contents.index.by_slot(slot)?.header;
                 let body = bytes.get(..header.body_bytes as usize);
                 let is_intact = body.is_some_and(|b| crc32c::crc32c(b) == header.body_checksum);
@@ -269,7 +275,7 @@ impl Structures<'_> {
         secret.filter(|secret| disk_secret::has(self.device.superblock.disk, secret))
     }
 
-    fn repair_slot(&mut self, slot: u32, version: SlotVersion) -> bool {
+    fn repair_slot(&mut self, slot: Slot, version: SlotVersion) -> bool {
         slot_version(self.contents, slot) == version && self.slots.mark_corrupt(slot)
     }
 
@@ -285,7 +291,7 @@ impl Structures<'_> {
     }
 }
 
-fn slot_version(contents: &Contents, slot: u32) -> SlotVersion {
+fn slot_version(contents: &Contents, slot: Slot) -> SlotVersion {
     version_of(&contents.index.by_slot(slot)?.header)
 }
 

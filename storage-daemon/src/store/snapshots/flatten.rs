@@ -43,7 +43,7 @@ use crate::store::device::Device;
 use crate::store::device::io_queue::IoOwner;
 use crate::store::device::sync::SyncAction;
 use crate::store::index::replica::{Flatten, Replica};
-use crate::store::index::{BlockKey, Index, PageKey};
+use crate::store::index::{BlockKey, Index, PageKey, Slot};
 use crate::store::load::Load;
 use crate::store::space::allocator::Allocator;
 
@@ -85,9 +85,9 @@ enum Step {
 #[derive(Default)]
 pub(crate) struct Flattener {
     /// (replica number, slot, chunk, step)
-    step: Option<(u64, u32, u32, Step)>,
+    step: Option<(u64, Slot, u32, Step)>,
     /// Round-robin cursor over slots.
-    turn: usize,
+    turn: Option<Slot>,
     /// When a step was begun.
     last_attempt: Option<Time>,
     paused_until: Option<Time>,
@@ -154,7 +154,7 @@ impl Flattener {
     /// Rewinds the flattening of clones before a rebuild or scrub changes their ancestor's chunk. A
     /// clone's own rebuild skips blocks that it inherits. Returns false if a clone is about to be
     /// unlinked; the change must then wait.
-    pub(crate) fn revisit(&self, index: &mut Index, slot: u32, chunk: u32) -> bool {
+    pub(crate) fn revisit(&self, index: &mut Index, slot: Slot, chunk: u32) -> bool {
         if !self.any {
             return true;
         }
@@ -165,7 +165,7 @@ impl Flattener {
             let inherits = bases.iter().any(|base| base.slot == slot);
             inherits.then_some((r.slot, state))
         });
-        let clones: SmallVec<[(u32, Flatten); 4]> = clones.collect();
+        let clones: SmallVec<[(Slot, Flatten); 4]> = clones.collect();
         for (clone, state) in clones {
             let from = match state {
                 Flatten::Chunk(from) => from.min(chunk),
@@ -180,15 +180,15 @@ impl Flattener {
     /// Slots whose links can be removed. Runs on every event, so it scans the replicas only if
     /// there may be one.
     #[inline]
-    pub(crate) fn ready_to_unlink(&mut self, index: &Index) -> SmallVec<[u32; 4]> {
+    pub(crate) fn ready_to_unlink(&mut self, index: &Index) -> SmallVec<[Slot; 4]> {
         if !self.cuts {
             return SmallVec::new();
         }
         let replicas = index.replicas.iter().flatten();
         let states = replicas.filter_map(|r| Some((r.slot, r.flatten?)));
-        let states: SmallVec<[(u32, Flatten); 4]> = states.collect();
+        let states: SmallVec<[(Slot, Flatten); 4]> = states.collect();
         let done = states.iter().filter(|(_, s)| *s == Flatten::Durable);
-        let done: SmallVec<[u32; 4]> = done.map(|(slot, _)| *slot).collect();
+        let done: SmallVec<[Slot; 4]> = done.map(|(slot, _)| *slot).collect();
         self.any = !states.is_empty();
         self.cuts = !done.is_empty();
         done
@@ -208,10 +208,8 @@ impl Flattener {
             if !self.may_start(load, device, contents) {
                 return;
             }
-            let replicas = &contents.index.replicas;
-            let (before, after) = replicas.split_at(self.turn.min(replicas.len()));
             let in_turn = || {
-                let replicas = after.iter().chain(before).flatten();
+                let replicas = contents.index.replicas_after(self.turn);
                 replicas
                     .filter(|r| matches!(r.flatten, Some(Flatten::Chunk(_) | Flatten::Copied(_))))
             };
@@ -269,7 +267,7 @@ impl Flattener {
     }
 
     /// Records that the copied blocks are durable.
-    pub(crate) fn on_synced(&mut self, index: &mut Index, slot: u32, number: u64) {
+    pub(crate) fn on_synced(&mut self, index: &mut Index, slot: Slot, number: u64) {
         let replica = index.by_slot_mut(slot);
         if let Some(r) = replica.filter(|r| r.header.replica == number) {
             r.flatten = Some(Flatten::Durable);
@@ -308,7 +306,7 @@ impl Flattener {
         device: &mut Device,
         contents: &mut Contents,
         loader: &mut SectorLoader,
-        at: (u64, u32, u32),
+        at: (u64, Slot, u32),
         out: &mut Vec<StoreCommand>,
     ) {
         let (number, slot, chunk) = at;
@@ -318,7 +316,7 @@ impl Flattener {
                 contents.index.set_flatten(slot, Flatten::Chunk(next));
             }
             Plan::Wait => {
-                self.turn = slot as usize + 1;
+                self.turn = Some(slot);
                 let replica = contents.index.by_slot(slot);
                 let has_room = replica.is_some_and(|r| has_space_for(&contents.allocator, r));
                 self.pause_for(
@@ -472,7 +470,7 @@ fn inherited_block(contents: &mut Contents, key: BlockKey) -> Result<Option<Reso
     Ok(found.then_some(Resolved { batch, ..inherited }))
 }
 
-fn plan_chunk(contents: &mut Contents, slot: u32, chunk: u32) -> Plan {
+fn plan_chunk(contents: &mut Contents, slot: Slot, chunk: u32) -> Plan {
     let Some(replica) = contents.index.by_slot(slot) else {
         return Plan::Done;
     };

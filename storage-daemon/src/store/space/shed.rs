@@ -19,7 +19,7 @@ use crate::store::contents::admission::{admit_wal, runs_in};
 use crate::store::device::Device;
 use crate::store::index::chunk::ALL_LAYERS;
 use crate::store::index::replica::{Flatten, Replica};
-use crate::store::index::{Index, PageKey};
+use crate::store::index::{Index, PageKey, Slot};
 use crate::store::load::Load;
 
 /// Maximum chunks examined and pages erased per step.
@@ -36,7 +36,7 @@ const UNWRITTEN_MAX: usize = 8192;
 #[derive(Default)]
 pub(crate) struct Shedder {
     /// The next chunk to examine, by replica slot.
-    cursors: BTreeMap<u32, u32>,
+    cursors: BTreeMap<Slot, u32>,
     /// Pages erased since write-back was requested up to `requested`.
     unwritten: usize,
     requested: u64,
@@ -45,7 +45,7 @@ pub(crate) struct Shedder {
 
 impl Shedder {
     /// Examines a replica again, and its ancestors, which keep chunks for it.
-    pub(crate) fn schedule(&mut self, index: &Index, slot: u32) {
+    pub(crate) fn schedule(&mut self, index: &Index, slot: Slot) {
         self.cursors.insert(slot, 0);
         self.cursors
             .extend(index.bases(slot).iter().map(|base| (base.slot, 0)));
@@ -133,7 +133,7 @@ impl Departure {
 }
 
 /// The next `count` chunks of a replica, each with whether to erase it. Empty if it sheds nothing.
-fn classify(index: &Index, disk: DiskId, slot: u32, from: u32, count: usize) -> Vec<(u32, bool)> {
+fn classify(index: &Index, disk: DiskId, slot: Slot, from: u32, count: usize) -> Vec<(u32, bool)> {
     let Some(replica) = index.by_slot(slot) else {
         return Vec::new();
     };
@@ -166,7 +166,7 @@ fn classify(index: &Index, disk: DiskId, slot: u32, from: u32, count: usize) -> 
 fn erase_chunk(
     device: &Device,
     contents: &mut Contents,
-    slot: u32,
+    slot: Slot,
     chunk: u32,
     pages_left: &mut usize,
 ) -> bool {

@@ -38,13 +38,19 @@ fn a_page_that_is_emptied_under_a_write_has_nothing_of_what_it_had() {
         assert!(rig.turn());
     }
     let key = PageKey {
-        slot: 0,
+        slot: Slot::FIRST,
         chunk: 0,
         layer: 0,
         page: 0,
     };
     let blocks = |rig: &Rig| -> Vec<u8> {
-        let home = rig.store.contents.index.by_slot(0).unwrap().fragments(key)[0];
+        let home = rig
+            .store
+            .contents
+            .index
+            .by_slot(Slot::FIRST)
+            .unwrap()
+            .fragments(key)[0];
         (0..16).filter(|index| home.has(*index)).collect()
     };
     assert!(blocks(&rig).is_empty());
@@ -61,7 +67,7 @@ fn a_rotten_sector_costs_only_blocks_that_its_page_had() {
     rig.write_layer(3, 1, 2, 1);
     rig.go_home();
     let key = PageKey {
-        slot: 0,
+        slot: Slot::FIRST,
         chunk: 0,
         layer: 1,
         page: 0,
@@ -70,7 +76,7 @@ fn a_rotten_sector_costs_only_blocks_that_its_page_had() {
         .store
         .contents
         .index
-        .by_slot(0)
+        .by_slot(Slot::FIRST)
         .unwrap()
         .home(key)
         .unwrap();

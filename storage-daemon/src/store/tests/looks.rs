@@ -55,12 +55,12 @@ fn looking_ahead_comes_to_the_pages_that_reads_come_to_and_uses_none() {
     rig.go_home();
     let home = |layer, page| {
         let key = PageKey {
-            slot: 0,
+            slot: Slot::FIRST,
             chunk: 0,
             layer,
             page,
         };
-        let replica = rig.store.contents.index.by_slot(0).unwrap();
+        let replica = rig.store.contents.index.by_slot(Slot::FIRST).unwrap();
         replica.home(key).unwrap()
     };
     let block = |chunk, first| BlockRange::new(ChunkIndex(chunk), first, 1).unwrap();

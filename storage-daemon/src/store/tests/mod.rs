@@ -27,6 +27,7 @@ use super::index::sector_cache::SectorCache;
 use super::space::allocator::Allocator;
 use super::*;
 use crate::format::{PAGE_SECTOR_BYTES, RecordKind, ReplicaHeader, SUPERBLOCK_OFFSETS};
+use crate::store::index::Slot;
 
 const DISK_BYTES: u64 = 64 << 20;
 const VOLUME: VolumeId = VolumeId([7; 16]);
@@ -164,10 +165,10 @@ impl Rig {
 
     /// All slots have a replica whose watermark is to be logged, and clients write more than a small log has room for.
     fn crowd(&mut self) {
-        for slot in 1..self.store.device.geometry.slot_count {
+        for slot in self.store.contents.index.slots().skip(1) {
             let header = ReplicaHeader {
-                replica: u64::from(slot) + 1,
-                volume: VolumeId(u128::from(slot).to_le_bytes()),
+                replica: u64::from(slot.number()) + 1,
+                volume: VolumeId(u128::from(slot.number()).to_le_bytes()),
                 ..ReplicaHeader::default()
             };
             let mut replica = Replica::new(slot, header);
@@ -333,7 +334,7 @@ fn merging_does_not_bring_back_what_a_rotten_page_hides() {
     rig.write_layer(0, 16, 3, 5);
     rig.go_home();
     let key = PageKey {
-        slot: 0,
+        slot: Slot::FIRST,
         chunk: 0,
         layer: 5,
         page: 0,
@@ -342,7 +343,7 @@ fn merging_does_not_bring_back_what_a_rotten_page_hides() {
         .store
         .contents
         .index
-        .by_slot(0)
+        .by_slot(Slot::FIRST)
         .unwrap()
         .home(key)
         .unwrap();

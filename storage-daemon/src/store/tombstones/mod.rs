@@ -23,8 +23,8 @@ use crate::format::{
 use crate::store::contents::Contents;
 use crate::store::contents::admission::logged_tombstones_max;
 use crate::store::device::Device;
-use crate::store::index::Index;
 use crate::store::index::reviews::ReviewAt;
+use crate::store::index::{Index, Slot};
 use crate::store::load::Load;
 use crate::store::space::allocator::Allocator;
 use records::RecordList;
@@ -47,7 +47,7 @@ struct Image {
     /// The position in `pages` of its first block's page.
     start: usize,
     /// The next (slot, span).
-    cursor: (u32, u32),
+    cursor: (Slot, u32),
 }
 
 /// The replacement of a table with a corrupt block.
@@ -132,7 +132,7 @@ impl TombstoneTable {
         self.repair = Some(Repair::Running);
         self.image = Some(Image {
             start: self.pages.len(),
-            cursor: (0, 0),
+            cursor: (Slot::FIRST, 0),
         });
         self.add_page(allocator);
         let unused = self.blocks % BLOCKS_PER_PAGE..BLOCKS_PER_PAGE;
@@ -192,7 +192,7 @@ impl TombstoneTable {
         if self.is_image_due(index, allocator) {
             let Image { start, cursor } = self.image.unwrap_or(Image {
                 start: self.pages.len() - 1,
-                cursor: (0, 0),
+                cursor: (Slot::FIRST, 0),
             });
             let (step, next) = image_step(device, index, cursor, records.len());
             if self.has_pages(allocator, self.pages_for(records.len() + step.len())) {
@@ -330,13 +330,13 @@ fn is_share_filling(contents: &Contents) -> bool {
 fn image_step(
     device: &Device,
     index: &Index,
-    (first_slot, mut from): (u32, u32),
+    (first_slot, mut from): (Slot, u32),
     changes: usize,
-) -> (Vec<Record>, Option<(u32, u32)>) {
+) -> (Vec<Record>, Option<(Slot, u32)>) {
     let records_min = STEP_RECORDS_MIN.max(2 * changes);
     let records_max = device.config.checkpoint_step_bytes / ENTRY_BYTES;
     let (mut list, mut chunks) = (RecordList::new(true), 0);
-    for slot in first_slot..index.replicas.len() as u32 {
+    for slot in index.slots_from(first_slot) {
         while let Some(replica) = index.by_slot(slot)
             && let Some(span) = replica.trims.next_span(from)
         {

@@ -22,7 +22,7 @@ use crate::store::contents::Contents;
 use crate::store::contents::admission::{admit_tombstone, admit_wal};
 use crate::store::device::Device;
 use crate::store::index::tombstones::Extent;
-use crate::store::index::{BlockKey, Index, Overlay, PAGE, PageKey, Place};
+use crate::store::index::{BlockKey, Index, Overlay, PAGE, PageKey, Place, Slot};
 use crate::store::request::{Ack, Answer, Staged, Stop};
 use crate::store::snapshots::flatten::Flattener;
 
@@ -212,7 +212,7 @@ pub(super) fn apply_pull(
 /// Returns the blocks to replace, and the newest batch that the local state depends on.
 fn choose_blocks(
     contents: &mut Contents,
-    slot: u32,
+    slot: Slot,
     rebuild_epoch: Epoch,
     chunk: ChunkIndex,
     blocks: &[PullBlock],
@@ -294,7 +294,7 @@ fn choose_blocks(
 fn admit_pull(
     config: &StoreConfig,
     contents: &Contents,
-    (slot, chunk): (u32, u32),
+    (slot, chunk): (Slot, u32),
     blocks: &[PullBlock],
     apply: &[Chosen],
     trims: usize,
@@ -332,7 +332,7 @@ fn admit_pull(
 /// from the tombstone table.
 fn tombstone_splits(
     index: &Index,
-    slot: u32,
+    slot: Slot,
     chunk: u32,
     blocks: &[PullBlock],
     apply: &[Chosen],

@@ -27,7 +27,7 @@ use crate::store::contents::Contents;
 use crate::store::contents::admission::may_redirect;
 use crate::store::device::Device;
 use crate::store::device::io_queue::IoOwner;
-use crate::store::index::{BlockKey, Index, PAGE};
+use crate::store::index::{BlockKey, Index, PAGE, Slot};
 use crate::store::request::{Pending, Staged, slice_payload};
 use crate::store::space::allocator::Allocator;
 
@@ -91,7 +91,7 @@ impl Staging {
     }
 
     /// The slot of a replica for which pages may be staged now.
-    fn staging_slot(&self, config: &StoreConfig, index: &Index, volume: VolumeId) -> Option<u32> {
+    fn staging_slot(&self, config: &StoreConfig, index: &Index, volume: VolumeId) -> Option<Slot> {
         let has_room = self.waiting.len() < config.queue_requests_max;
         let replica = index.replica(volume).filter(|_| has_room)?;
         Some(replica.slot)

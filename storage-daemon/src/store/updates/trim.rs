@@ -14,6 +14,7 @@ use crate::store::api::{PullBlock, StoreCommand, StoreError, StoreReply};
 use crate::store::contents::Contents;
 use crate::store::contents::admission::{admit_tombstone, admit_wal, logged_tombstones_max};
 use crate::store::device::Device;
+use crate::store::index::Slot;
 use crate::store::index::pages_of;
 use crate::store::index::replica::Replica;
 use crate::store::request::{Ack, Answer, Stop, range_is_valid, respond};
@@ -87,7 +88,7 @@ fn frees_page(replica: &Replica, trim: &wire::Trim) -> bool {
 pub(super) fn join_pulled_tombstones<'a>(
     device: &Device,
     contents: &mut Contents,
-    (slot, number): (u32, u64),
+    (slot, number): (Slot, u64),
     chunk: ChunkIndex,
     applied: impl Iterator<Item = &'a PullBlock>,
 ) {

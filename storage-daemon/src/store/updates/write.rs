@@ -17,7 +17,7 @@ use crate::store::api::{StoreCommand, StoreError, StoreReply};
 use crate::store::contents::Contents;
 use crate::store::contents::admission::{WritePart, admit_write, parts_of};
 use crate::store::device::Device;
-use crate::store::index::{BlockKey, PageKey};
+use crate::store::index::{BlockKey, PageKey, Slot};
 use crate::store::request::{Ack, Answer, Staged, Stop, block_pieces, range_is_valid, respond};
 
 /// The kind of update. Only a repair applies at an equal version.
@@ -237,7 +237,7 @@ fn judge(contents: &mut Contents, key: BlockKey, version: Version, mode: Mode) -
 /// Judges every block of a range; on success, which are accepted and the newest superseding batch.
 fn judge_range(
     contents: &mut Contents,
-    slot: u32,
+    slot: Slot,
     range: BlockRange,
     layer: SnapshotNumber,
     version: Version,
@@ -273,7 +273,7 @@ fn judge_range(
 /// absent. An error names a sector block to load.
 fn repaired_layer(
     contents: &mut Contents,
-    slot: u32,
+    slot: Slot,
     write: &wire::Write,
 ) -> Result<Option<SnapshotNumber>, u32> {
     let number = write.snapshot.0;

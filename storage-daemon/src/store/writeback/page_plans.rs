@@ -125,12 +125,13 @@ impl Plans {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::store::index::Slot;
 
     #[test]
     fn pages_are_planned_once_and_come_in_order() {
         let mut plans = Plans::default();
         let key = |chunk| PageKey {
-            slot: 0,
+            slot: Slot::FIRST,
             chunk,
             layer: 0,
             page: 0,

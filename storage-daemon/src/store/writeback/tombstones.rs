@@ -22,14 +22,14 @@ use crate::store::device::Device;
 use crate::store::index::reviews::ReviewAt;
 use crate::store::index::tombstones::{Extent, STORED};
 use crate::store::index::trims::RUN_CHUNKS;
-use crate::store::index::{Index, PageKey};
+use crate::store::index::{Index, PageKey, Slot};
 use crate::store::tombstones::records::RecordList;
 
 /// A pass reviews spans until it has seen so many chunks, and pages beneath their tombstones.
 const REVIEW_COST_MAX: u32 = 8192;
 
 /// The tombstones of one layer of a chunk: (slot, layer, chunk).
-pub(super) type TrimKey = (u32, u32, u32);
+pub(super) type TrimKey = (Slot, u32, u32);
 
 impl Pass {
     /// Decides on the tombstones of the freed records, and on stored ones that are due for review.

@@ -27,7 +27,7 @@ use crate::store::contents::Contents;
 use crate::store::contents::sector_loader::{SECTORS_MAX, SectorLoader};
 use crate::store::device::Device;
 use crate::store::device::io_queue::IoOwner;
-use crate::store::index::PageKey;
+use crate::store::index::{PageKey, Slot};
 use crate::store::load::Load;
 use page::PageMerge;
 
@@ -55,7 +55,7 @@ pub(crate) struct Coalescer {
     /// There may be work.
     any: bool,
     /// The slot and number of the replica whose turn it is.
-    slot: u32,
+    slot: Slot,
     number: u64,
     /// Its pages that were taken from the backlog and are not in the step.
     queue: VecDeque<PageKey>,
@@ -162,13 +162,8 @@ impl Coalescer {
             }
         }
         self.queue.clear();
-        let (before, after) = index
-            .replicas
-            .split_at(index.replicas.len().min(self.slot as usize + 1));
-        let Some(replica) = after
-            .iter()
-            .chain(before)
-            .flatten()
+        let Some(replica) = index
+            .replicas_after(Some(self.slot))
             .find(|r| r.backlog.has_chunks())
         else {
             self.any = false;
