@@ -21,6 +21,7 @@ use tokio::time::Instant;
 
 use self::attachment::CloseHook;
 use self::attachment::Volume;
+use self::attachment::mode::Mode;
 use self::attachment::tickets::TicketCache;
 use super::engine_trait::VolumeEngine;
 use super::messages::{FromWorker, ToWorker, VolumeSetup};
@@ -129,8 +130,15 @@ impl Control {
             status.send_modify(|s| s.phase = Phase::Ended(Ended::Failed(error)));
             return;
         };
+        let mode = match Mode::of(&spec) {
+            Ok(mode) => mode,
+            Err(reason) => {
+                status.send_modify(|s| s.phase = Phase::Ended(Ended::Refused(reason.into())));
+                return;
+            }
+        };
         let worker = self.worker_for(&spec);
-        let engine = engine(&spec, self.client, session_number);
+        let engine = engine(&spec, &mode, self.client, session_number);
         let volume = Volume {
             index,
             name: spec.name.clone(),
@@ -141,14 +149,9 @@ impl Control {
             node: spec.node,
             zone: OnceLock::new(),
             force: spec.force,
-            lasting: spec.lasting,
             first_open: spec.first_open,
-            revert: spec.revert,
-            care: spec.care,
-            sharing: spec.share.map(|_| OnceLock::new()),
-            followed: watch::channel(0).0,
+            mode,
             trace: spec.trace,
-            snapshot: spec.snapshot.map(|s| s.id),
             members: self.members.clone(),
             worker: self.senders[worker].clone(),
             disks: Mutex::default(),
@@ -163,7 +166,7 @@ impl Control {
             name: spec.name,
             endpoint: spec.endpoint,
             read_only: spec.read_only || spec.snapshot.is_some(),
-            share: spec.share,
+            share: volume.mode.multi_attach().and(spec.share),
             loss_note: spec.loss_note,
             engine,
         };
@@ -198,7 +201,7 @@ impl Control {
         let same = self
             .served
             .values()
-            .find(|s| (s.volume.id, s.volume.snapshot) == wanted);
+            .find(|s| (s.volume.id, s.volume.mode.snapshot()) == wanted);
         let load = |worker: &usize| {
             let own = self.served.values().filter(|s| s.worker == *worker);
             (own.clone().any(|s| s.volume.id == spec.volume), own.count())
@@ -259,9 +262,9 @@ impl Control {
             }
             FromWorker::Reachable { index, address } => {
                 let served = self.served.get(&index);
-                if let Some(own) = served.and_then(|s| s.volume.sharing.as_ref()) {
+                if let Some(own) = served.and_then(|s| s.volume.mode.multi_attach()) {
                     // It is told once.
-                    let _ = own.set(address);
+                    let _ = own.address.set(address);
                 }
             }
             FromWorker::Serving { index, size_bytes } => {
@@ -319,7 +322,7 @@ impl Control {
         // The first question of a session, whatever it is.
         let opens = match request {
             MetadataRequest::Open | MetadataRequest::Join | MetadataRequest::Share { .. } => true,
-            MetadataRequest::Confirm => volume.snapshot.is_some(),
+            MetadataRequest::Confirm => volume.mode.snapshot().is_some(),
             _ => false,
         };
         if opens && !served.watching {
@@ -335,7 +338,12 @@ impl Control {
     }
 }
 
-fn engine(spec: &OpenSpec, client: ClientId, session_number: u16) -> Box<dyn VolumeEngine + Send> {
+fn engine(
+    spec: &OpenSpec,
+    mode: &Mode,
+    client: ClientId,
+    session_number: u16,
+) -> Box<dyn VolumeEngine + Send> {
     let mut config = SessionConfig::new(spec.volume, client);
     config.retained_bytes_max *= Resources::available().write_buffer_factor();
     config.node = spec.node;
@@ -346,7 +354,7 @@ fn engine(spec: &OpenSpec, client: ClientId, session_number: u16) -> Box<dyn Vol
     config.resumed = spec.resumed;
     config.cares = spec.care;
     config.untold_loss = has_unreported_loss(spec);
-    match spec.share {
+    match mode.multi_attach() {
         Some(_) => Box::new(Sharer::new(config, clock::now())),
         None => Box::new(Session::new(config, clock::now())),
     }

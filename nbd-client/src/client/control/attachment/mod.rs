@@ -4,6 +4,7 @@
 //! it is retried, unless the volume's tasks are cancelled.
 
 mod deleted;
+pub(super) mod mode;
 mod sharing;
 mod snapshot_reader;
 pub(in crate::client) mod tickets;
@@ -17,18 +18,16 @@ use std::time::Duration;
 use ashlar_platform::telemetry::{self, Parent, carry};
 use ashlar_platform::{clock, level, random};
 use ashlar_proto::floor::Floor;
-use ashlar_proto::ids::{
-    ClientId, ClusterId, DiskId, Epoch, NodeId, SnapshotId, SnapshotNumber, VolumeId,
-};
+use ashlar_proto::ids::{ClientId, ClusterId, DiskId, Epoch, NodeId, SnapshotNumber, VolumeId};
 use ashlar_proto::layers::REPORT_TIME;
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::scrub::ScrubCheckpoint;
 use ashlar_proto::ticket::PublicKey;
 use ashlar_proto::volume::{VolumeView, listing};
-use tokio::sync::watch;
 use tonic::{Code, Status};
 use tracing::Instrument as _;
 
+use self::mode::Mode;
 use self::tickets::TicketCache;
 use crate::client::messages::ToWorker;
 use crate::client::metadata::Members;
@@ -63,20 +62,10 @@ pub(super) struct Volume {
     /// Of that node, as metadata said with the grant.
     pub zone: OnceLock<String>,
     pub force: bool,
-    /// See [`OpenSpec::lasting`](crate::client::spec::OpenSpec::lasting).
-    pub lasting: Option<Epoch>,
     pub first_open: bool,
-    pub revert: bool,
-    /// Only so that it is rebuilt.
-    pub care: bool,
-    /// Where other sharers reach this client; `None`: it does not share the volume.
-    pub sharing: Option<OnceLock<String>>,
-    /// What metadata are told again and again of whom this client serves as the holder (W12).
-    pub followed: watch::Sender<u64>,
+    pub mode: Mode,
     /// What opens it, for traces.
     pub trace: Parent,
-    /// The snapshot that is read, if it is not the volume itself.
-    pub snapshot: Option<SnapshotId>,
     pub members: Members,
     pub worker: WorkerSender,
     /// Where disks are reached, as last heard.
@@ -151,8 +140,11 @@ impl Volume {
             MetadataRequest::PutOut { epoch, sharer } => self.put_out(epoch, sharer).await,
             // They may overtake each other: the highest counts.
             MetadataRequest::Follows { revision } => {
-                self.followed
-                    .send_modify(|known| *known = revision.max(*known));
+                if let Some(state) = self.mode.multi_attach() {
+                    state
+                        .followed
+                        .send_modify(|known| *known = revision.max(*known));
+                }
             }
             MetadataRequest::Confirm => {
                 let event = match self.look().await {
@@ -347,27 +339,18 @@ impl Volume {
         }
     }
 
-    async fn ask_open(&self, mode: pb::AttachMode) -> Result<pb::OpenVolumeResponse, Status> {
-        self.ask_grant(self.open_request(mode)).await
-    }
-
-    pub(super) fn open_request(&self, mode: pb::AttachMode) -> pb::OpenVolumeRequest {
+    pub(super) fn open_request(&self) -> pb::OpenVolumeRequest {
         pb::OpenVolumeRequest {
             request_id: random::request_id(),
             volume_id: self.id.to_vec(),
             client_id: self.client.to_vec(),
             node_id: self.node.to_vec(),
             client_name: client_name(),
-            mode: mode as i32,
-            revert: self.revert,
             force: self.force,
             client_key: self.key.0.to_vec(),
-            share_address: String::new(),
-            since: self.lasting.map_or(0, |grant| grant.0),
-            take_from_id: Vec::new(),
             speaks_level: level::spoken(),
             release: level::RELEASE.to_owned(),
-            lasting: self.lasting.is_some(),
+            ..self.mode.open_request()
         }
     }
 
@@ -386,12 +369,7 @@ impl Volume {
     }
 
     async fn open(&self) {
-        let mode = if self.care {
-            pb::AttachMode::Care
-        } else {
-            pb::AttachMode::Exclusive
-        };
-        match self.ask_open(mode).await {
+        match self.ask_grant(self.open_request()).await {
             Ok(response) => self.granted(response).await,
             Err(status) => self.open_refused(&status).await,
         }
@@ -402,7 +380,11 @@ impl Volume {
         let patience = tokio::time::Instant::now() + JOIN_PATIENCE;
         let mut refused = 0;
         loop {
-            let status = match self.ask_open(pb::AttachMode::ReadOnly).await {
+            let request = pb::OpenVolumeRequest {
+                mode: pb::AttachMode::ReadOnly as i32,
+                ..self.open_request()
+            };
+            let status = match self.ask_grant(request).await {
                 Ok(response) => return self.granted(response).await,
                 Err(status) => status,
             };
@@ -442,7 +424,7 @@ impl Volume {
     }
 
     pub(super) async fn granted(&self, response: pb::OpenVolumeResponse) {
-        let first_open = match &self.sharing {
+        let first_open = match self.mode.multi_attach() {
             // Others may have opened it since this client came.
             Some(_) => response.volume.as_ref().is_some_and(|v| !v.opened_once),
             None => self.first_open,
@@ -474,11 +456,14 @@ impl Volume {
     /// The first open (or join); then follows the volume's changes for as long as it is served.
     pub async fn open_and_watch(&self, request: MetadataRequest) {
         self.answer(request).await;
-        match self.snapshot {
-            Some(snapshot) => self.follow_snapshot(snapshot).await,
-            None => {
-                tokio::join!(self.watch(), self.renew_tickets(), self.keep_shared());
+        match &self.mode {
+            Mode::Plain | Mode::Evictable { .. } | Mode::Revert | Mode::Maintenance => {
+                tokio::join!(self.watch(), self.renew_tickets());
             }
+            Mode::MultiAttach(state) => {
+                tokio::join!(self.watch(), self.renew_tickets(), self.keep_shared(state));
+            }
+            Mode::Snapshot(snapshot) => self.follow_snapshot(*snapshot).await,
         }
     }
 
@@ -573,14 +558,15 @@ impl Volume {
 
     /// The volume as the metadata cluster has it, in a linearizable read.
     pub(super) async fn refresh(&self) -> Option<SessionEvent> {
-        if let Some(snapshot) = self.snapshot {
-            return self.refresh_snapshot(snapshot).await;
-        }
-        let found = match self.get_volume().await {
-            Err(status) if status.code() == Code::NotFound && self.care => {
-                self.get_deleted_volume().await
+        let found = match self.mode {
+            Mode::Plain | Mode::Evictable { .. } | Mode::Revert | Mode::MultiAttach(_) => {
+                self.get_volume().await
             }
-            found => found,
+            Mode::Maintenance => match self.get_volume().await {
+                Err(status) if status.code() == Code::NotFound => self.get_deleted_volume().await,
+                found => found,
+            },
+            Mode::Snapshot(snapshot) => return self.refresh_snapshot(snapshot).await,
         };
         let volume = match found {
             Ok(volume) => volume,

@@ -13,6 +13,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
+use super::mode::MultiAttach;
 use super::{REFUSED_PAUSE, Volume};
 use crate::client::messages::{Divide, ToWorker};
 
@@ -38,7 +39,7 @@ fn is_refusal(status: &Status) -> bool {
 impl Volume {
     /// Joins the sharers, or asks for the volume in place of a holder that is gone.
     pub(super) async fn share(&self, since: u64, take_from: Option<ClientId>) {
-        let address = self.sharing.as_ref().and_then(|address| address.get());
+        let address = self.mode.multi_attach().and_then(|own| own.address.get());
         let Some(address) = address.cloned() else {
             let reason = "this client has no multi-attach listener";
             return self.open_refused(&Status::internal(reason)).await;
@@ -49,7 +50,7 @@ impl Volume {
             take_from_id: take_from.map_or(Vec::new(), |holder| holder.to_vec()),
             // Only the first time, from clients that do not share it.
             force: self.force && since == 0,
-            ..self.open_request(pb::AttachMode::Shared)
+            ..self.open_request()
         };
         loop {
             let status = match self.ask_grant(request.clone()).await {
@@ -89,16 +90,14 @@ impl Volume {
         }
     }
 
-    /// What goes on for as long as this client shares the volume, if it does.
-    pub(super) async fn keep_shared(&self) {
-        if self.sharing.is_some() {
-            let (busy, is_busy) = watch::channel(false);
-            let (among, parts) = watch::channel(1);
-            tokio::join!(
-                self.say_shared(&is_busy, &among),
-                self.divide_limits(&parts, &busy)
-            );
-        }
+    /// Sends keepalives and divides the QoS limits, until the volume's tasks end.
+    pub(super) async fn keep_shared(&self, state: &MultiAttach) {
+        let (busy, is_busy) = watch::channel(false);
+        let (among, parts) = watch::channel(1);
+        tokio::join!(
+            self.say_shared(state, &is_busy, &among),
+            self.divide_limits(&parts, &busy)
+        );
     }
 
     /// Has the worker keep to this client's part of the limits, and hears from it whether users ask for something.
@@ -122,8 +121,13 @@ impl Volume {
 
     /// Says again and again that this client is there, and whom it serves as the holder: at once when that changes, for somebody may wait. Hears
     /// how many clients have the limits together.
-    async fn say_shared(&self, is_busy: &watch::Receiver<bool>, among: &watch::Sender<u32>) {
-        let mut followed = self.followed.subscribe();
+    async fn say_shared(
+        &self,
+        state: &MultiAttach,
+        is_busy: &watch::Receiver<bool>,
+        among: &watch::Sender<u32>,
+    ) {
+        let mut followed = state.followed.subscribe();
         loop {
             let request = pb::KeepSharedRequest {
                 volume_id: self.id.to_vec(),
