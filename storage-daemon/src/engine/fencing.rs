@@ -123,15 +123,17 @@ impl Fencing {
     /// An admitted request was applied or dropped. Fences that waited only for it are added to
     /// `released`: make them durable and answer them.
     pub fn finish(&mut self, volume: VolumeId, epoch: Epoch, released: &mut Tickets) {
-        let Some(state) = self.volumes.get_mut(&volume) else {
+        let found = self.volumes.get_mut(&volume).and_then(|state| {
+            let index = state.admitted.iter().position(|&(e, _)| e == epoch)?;
+            Some((state, index))
+        });
+        let Some((state, index)) = found else {
             invariant!(false, "a request finished that was never admitted");
             return;
         };
-        if let Some(index) = state.admitted.iter().position(|&(e, _)| e == epoch) {
-            state.admitted[index].1 -= 1;
-            if state.admitted[index].1 == 0 {
-                state.admitted.swap_remove(index);
-            }
+        state.admitted[index].1 -= 1;
+        if state.admitted[index].1 == 0 {
+            state.admitted.swap_remove(index);
         }
         if state.waiting.is_empty() {
             return;

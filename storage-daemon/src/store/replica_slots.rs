@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use ashlar_platform::invariant;
 use ashlar_proto::descriptor::VolumeDescriptor;
 use ashlar_proto::ids::{Epoch, ReplicaState, VolumeId};
 use ashlar_proto::layers::LayerList;
@@ -60,6 +61,22 @@ struct Item {
     header: ReplicaHeader,
     body: Option<(Vec<u8>, Body)>,
     kind: Kind,
+}
+
+impl Item {
+    /// Whether the header may replace that of the slot's current replica.
+    fn may_replace(&self, current: Option<&Replica>) -> bool {
+        let Some(old) = current.map(|replica| &replica.header) else {
+            return matches!(self.kind, Kind::Create | Kind::Repair);
+        };
+        match self.kind {
+            Kind::Create => false,
+            Kind::Drop => true,
+            Kind::Change | Kind::Fence | Kind::Unlink | Kind::Repair => {
+                self.header.replica == old.replica && self.header.fence >= old.fence
+            }
+        }
+    }
 }
 
 /// Queued slot requests, and the group being committed.
@@ -168,6 +185,12 @@ impl ReplicaSlots {
         self.plan_repairs(index, device.salt);
         if self.group.is_empty() {
             return;
+        }
+        for item in &self.group {
+            invariant!(
+                item.may_replace(index.by_slot(item.slot)),
+                "a slot keeps its replica until a drop, and its fence never falls"
+            );
         }
         if created {
             self.stage = Stage::Superblock;

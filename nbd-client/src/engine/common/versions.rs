@@ -7,6 +7,7 @@
 
 use std::collections::VecDeque;
 
+use ashlar_platform::invariant;
 use ashlar_proto::ids::{Epoch, Version};
 
 /// Settled entries are compacted when they exceed both this number and the entries in flight.
@@ -36,6 +37,10 @@ impl VersionWindow {
     /// A new version, higher than all before; in flight until [`Self::settle`].
     pub fn allocate(&mut self, epoch: Epoch) -> Version {
         self.last = Version::new(epoch.0, self.last.sequence.0 + 1);
+        invariant!(
+            self.entries.back().is_none_or(|e| e.0 < self.last),
+            "the versions in flight ascend"
+        );
         self.entries.push_back((self.last, true));
         self.last
     }
@@ -65,9 +70,10 @@ impl VersionWindow {
 
     /// The write of a version is acknowledged (or failed everywhere).
     pub fn settle(&mut self, version: Version) {
-        if let Some(index) = self.find(version)
-            && std::mem::replace(&mut self.entries[index].1, false)
-        {
+        let was_in_flight = self
+            .find(version)
+            .is_some_and(|index| std::mem::replace(&mut self.entries[index].1, false));
+        if invariant!(was_in_flight, "a version settles once") {
             self.settled += 1;
         }
         while let Some((_, false)) = self.entries.front() {
@@ -118,6 +124,19 @@ mod tests {
         window.settle(a);
         assert!(!window.in_flight_below(Epoch(9)));
         assert_eq!(window.settled_below(), Version::new(4, 2));
+    }
+
+    #[test]
+    fn a_second_settle_is_a_violation_and_does_not_move_the_watermark() {
+        let mut window = VersionWindow::new(Epoch(3));
+        let [_, second] = [(); 2].map(|()| window.allocate(Epoch(3)));
+        window.settle(second);
+        invariant::as_in_release(|| window.settle(second));
+        assert!(invariant::take_violation().is_some());
+        assert_eq!(
+            (window.settled, window.settled_below()),
+            (1, Version::new(3, 0))
+        );
     }
 
     #[test]

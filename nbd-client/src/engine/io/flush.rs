@@ -15,6 +15,7 @@
 //!   member before their acknowledgement (R3). An occasional real flush moves the watermark, even
 //!   if the client never flushes.
 
+use ashlar_platform::invariant;
 use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{ReplicaState, Version};
 use ashlar_proto::wire::{Flush, RequestBody};
@@ -397,6 +398,10 @@ impl FlushTracker {
         } else {
             Version::ZERO
         };
+        invariant!(
+            forget_below <= watermark,
+            "tombstones above the watermark are kept"
+        );
         RequestBody::Flush(Flush {
             watermark,
             forget_below,
@@ -444,6 +449,21 @@ impl FlushTracker {
         let Some(flush) = self.running.take() else {
             return;
         };
+        // Sequences, because only this session assigns them.
+        let is_settled = flush.watermark.sequence <= versions.settled_below().sequence;
+        let is_sound = invariant!(
+            is_settled,
+            "the watermark stays below every write in flight"
+        ) && invariant!(
+            flush.number > self.last_completed,
+            "flushes complete in order"
+        ) && invariant!(
+            flush.sent.covers(flush.flushed),
+            "a replica that flushed was sent the flush"
+        );
+        if !is_sound {
+            return;
+        }
         self.last_completed = flush.number;
         self.confirmed = self.confirmed.max(flush.watermark);
         self.retained.release(cx, flush.retained_end, flush.reads);

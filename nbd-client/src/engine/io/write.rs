@@ -14,7 +14,7 @@
 //!   is promoted before that (R7). When the backlog is full, acknowledgements wait for the targets.
 
 use ashlar_platform::invariant;
-use ashlar_platform::planted::{PlantedBug, planted};
+use ashlar_platform::planted::{PlantedBug, any_planted, planted};
 use ashlar_proto::ids::{BlockRange, Epoch, SnapshotNumber, Version};
 use ashlar_proto::wire::Payload;
 
@@ -551,10 +551,17 @@ impl WriteTracker {
             return;
         };
         let Responses { sent, applied, .. } = slot.responses;
-        if !invariant!(
-            sent.covers(applied),
-            "a replica that applied a write was sent it"
-        ) {
+        let in_sync = deps.replicas.group(slot.write.group).in_sync();
+        let is_sound = invariant!(!slot.acknowledged, "a write is acknowledged once")
+            && invariant!(
+                sent.covers(applied),
+                "a replica that applied a write was sent it"
+            )
+            && invariant!(
+                applied.covers(in_sync) || slot.is_replay() || any_planted(),
+                "an acknowledged write is on every in-sync replica"
+            );
+        if !is_sound {
             return;
         }
         slot.acknowledged = true;
@@ -698,9 +705,7 @@ impl WriteTracker {
             (self.backlog_writes, self.backlog_bytes),
             "the backlog counters are wrong"
         );
-        if cx.phase() == crate::engine::common::Phase::Serving
-            && !ashlar_platform::planted::any_planted()
-        {
+        if cx.phase() == crate::engine::common::Phase::Serving && !any_planted() {
             self.partial
                 .check_invariants(in_flight(&self.slots).map(|s| s.write.range));
         }

@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use ashlar_platform::clock::Time;
+use ashlar_platform::invariant;
 use ashlar_proto::floor::Floor;
 use ashlar_proto::ids::{Epoch, ReplicaState, Version};
 use ashlar_proto::wire::RequestBody;
@@ -104,7 +105,12 @@ impl FloorRaiser {
                 proposed: false,
             });
         }
-        if let Some(raise) = &mut self.raise {
+        if let Some(raise) = &mut self.raise
+            && invariant!(
+                raise.watermark <= flushes.confirmed(),
+                "only a confirmed watermark becomes the floor"
+            )
+        {
             raise.poll(cx, replicas);
         }
     }

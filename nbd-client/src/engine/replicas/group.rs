@@ -9,6 +9,7 @@
 //!   recovery (R5).
 
 use ashlar_platform::clock::Time;
+use ashlar_platform::invariant;
 use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{Epoch, ReplicaState};
 use ashlar_proto::volume::ReplicaView;
@@ -284,7 +285,9 @@ impl Group {
     }
 
     pub fn on_write_replayed(&mut self) {
-        self.replays_in_flight -= 1;
+        if invariant!(self.replays_in_flight > 0, "a replayed write was counted") {
+            self.replays_in_flight -= 1;
+        }
     }
 
     /// A failed peer may miss replayed writes, so the replay is repeated for the other members.

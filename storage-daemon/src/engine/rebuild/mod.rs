@@ -16,6 +16,7 @@ pub(super) mod scrub_requests;
 pub(super) mod transfers;
 
 use ashlar_platform::clock::Time;
+use ashlar_platform::invariant;
 use ashlar_proto::ids::{Epoch, GroupIndex, VolumeId};
 use ashlar_proto::wire::{PullProgress, PullStart, PullState, Reply, Status};
 
@@ -115,6 +116,7 @@ impl<S: ChunkStore> DiskEngine<S> {
         let mut pull = Pull::start(order, now, &mut commands);
         pull.prove_with(self.ticket_check.signer().cloned());
         if let Some(earlier) = self.pulls.get(&key) {
+            invariant!(!earlier.pull.running(), "a group has one running pull");
             pull.follow(&earlier.pull);
         }
         let slot = PullSlot {

@@ -354,9 +354,9 @@ impl Wal {
 
     /// Marks a batch written and returns the acknowledgements now due, in order.
     pub(crate) fn complete(&mut self, sequence: u64) -> Acks {
-        if let Some(flight) = self.flights.iter_mut().find(|f| f.sequence == sequence) {
-            flight.written = true;
-        }
+        let flight = self.flights.iter_mut().find(|f| f.sequence == sequence);
+        let is_first = flight.is_some_and(|f| !std::mem::replace(&mut f.written, true));
+        invariant!(is_first, "a batch completes once");
         let mut due = Acks::new();
         while self.flights.front().is_some_and(|f| f.written) {
             if let Some(mut flight) = self.flights.pop_front() {

@@ -4,6 +4,7 @@
 //! - A page reads the same before and after its commit, so requests may run between pages.
 //! - Tombstones are purged and WAL space is reused only after the last page.
 
+use ashlar_platform::invariant;
 use ashlar_platform::planted::{PlantedBug, planted};
 
 use super::budget::TickBudget;
@@ -61,6 +62,10 @@ impl Pass {
                 .edit_tombstones(slot, chunk, layer, |list| list.forget(self.end));
         }
         for replica in contents.index.replicas.iter_mut().flatten() {
+            invariant!(
+                !(1..=self.end).contains(&replica.watermark_batch),
+                "a watermark is logged again before its record is freed"
+            );
             replica.backlog.on_written_back(self.end);
             replica.trims.on_written_back(self.end);
         }

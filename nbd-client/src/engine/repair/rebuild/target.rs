@@ -22,6 +22,7 @@
 use std::time::Duration;
 
 use ashlar_platform::clock::Time;
+use ashlar_platform::invariant;
 use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{Epoch, GroupIndex, Incarnation, Version};
 use ashlar_proto::wire::{Flush, PullProgress, PullStart, PullState, RequestBody};
@@ -52,6 +53,23 @@ enum Stage {
     Flushing,
     Sealing,
     Promoting,
+}
+
+impl Stage {
+    /// The legal transitions. No stage before Sealing can be skipped.
+    fn may_become(self, next: Self) -> bool {
+        use Stage::*;
+        match self {
+            Waiting => matches!(next, Waiting | Fencing),
+            Fencing => matches!(next, Waiting | Draining),
+            Draining => matches!(next, Draining | Starting),
+            Starting => matches!(next, Draining | Pulling),
+            Pulling => matches!(next, Draining | Pulling | Settling),
+            Settling => matches!(next, Draining | Flushing),
+            Flushing | Sealing => matches!(next, Draining | Settling | Sealing | Promoting),
+            Promoting => matches!(next, Draining),
+        }
+    }
 }
 
 /// The source and pace of a target's pulls.
@@ -206,7 +224,7 @@ impl Target {
             }
             Stage::Settling => self.settle(deps),
             // A disk has one watermark for all its groups.
-            Stage::Sealing if incomplete.contains(self.peer()) => self.stage = Stage::Promoting,
+            Stage::Sealing if incomplete.contains(self.peer()) => self.enter(Stage::Promoting),
             Stage::Sealing => {
                 let body = RequestBody::Seal(deps.cx.attachment.floor());
                 self.send(deps, Stage::Sealing, Purpose::TargetFlush, body);
@@ -218,6 +236,15 @@ impl Target {
         }
     }
 
+    fn enter(&mut self, next: Stage) {
+        if invariant!(
+            self.stage.may_become(next),
+            "a rebuild passes its stages in order"
+        ) {
+            self.stage = next;
+        }
+    }
+
     fn send(
         &mut self,
         deps: &mut RebuildDeps<'_>,
@@ -225,7 +252,8 @@ impl Target {
         purpose: fn(TargetTag) -> Purpose,
         body: RequestBody,
     ) {
-        (self.stage, self.outstanding) = (stage, true);
+        self.enter(stage);
+        self.outstanding = true;
         deps.replicas
             .send(deps.cx, self.peer(), purpose(self.tag()), body);
     }
@@ -300,17 +328,23 @@ impl Target {
 
     /// Its group and peer, if its promotion can be proposed now.
     pub fn promotion(&self, now: Time, replicas: &ReplicaSet) -> Option<(usize, PeerId)> {
+        let required = replicas.group(self.group).required();
         let is_due = self.awaits_promotion()
+            && invariant!(
+                required.contains(self.peer()),
+                "acknowledgements wait for a target before its promotion"
+            )
             && now >= self.next_at
             && replicas.peer(self.peer()).is_healthy(now)
-            && !replicas.any(replicas.group(self.group).required(), Peer::is_failed);
+            && !replicas.any(required, Peer::is_failed);
         is_due.then_some((self.group, self.peer()))
     }
 
     /// Enters Draining, and forgets earlier pulls except for the order of their sources.
     fn reset(&mut self) {
+        self.enter(Stage::Draining);
         *self = Self {
-            stage: Stage::Draining,
+            stage: self.stage,
             blocks_moved: self.blocks_moved,
             pull: Pull {
                 used: std::mem::take(&mut self.pull.used),
@@ -331,7 +365,8 @@ impl Target {
 
     pub fn on_pull_started(&mut self, now: Time) {
         if self.stage == Stage::Starting {
-            (self.stage, self.outstanding) = (Stage::Pulling, false);
+            self.enter(Stage::Pulling);
+            self.outstanding = false;
             self.next_at = now.after(POLL_INTERVAL_MIN);
             self.pull.mark_source_used();
             self.pull.last_status = (now, 0);
@@ -359,7 +394,8 @@ impl Target {
                 self.next_at = now.after(self.pull.poll_delay(now, progress));
             }
             PullState::Complete if self.is_own(progress) => {
-                (self.stage, self.next_at) = (Stage::Settling, Time(0));
+                self.enter(Stage::Settling);
+                self.next_at = Time(0);
             }
             // The new epoch may have interrupted it. If not, it has still failed after resuming.
             PullState::Failed if self.pull.epoch < cx.epoch() => {}
@@ -369,7 +405,7 @@ impl Target {
             | PullState::Running
             | PullState::Complete => {
                 let sources = replicas.group(self.group).in_sync();
-                self.stage = Stage::Draining;
+                self.enter(Stage::Draining);
                 self.next_at = now.after(self.pull.on_failed(moved));
                 // The source may have failed or restarted, which an idle client would not notice.
                 sources.iter().for_each(|source| replicas.ping(cx, source));
@@ -379,11 +415,11 @@ impl Target {
     }
 
     pub fn on_flushed(&mut self, cx: &mut Context) {
-        self.stage = match self.stage {
+        self.enter(match self.stage {
             Stage::Flushing if !cx.attachment.floor().is_zero() => Stage::Sealing,
             Stage::Flushing | Stage::Sealing => Stage::Promoting,
             _ => return,
-        };
+        });
         self.outstanding = false;
         cx.wake();
     }
@@ -394,20 +430,21 @@ impl Target {
             self.next_at = now.after(POLL_INTERVAL);
         }
         match self.stage {
-            Stage::Fencing => self.stage = Stage::Waiting,
+            Stage::Fencing => self.enter(Stage::Waiting),
             Stage::Draining | Stage::Starting => {
-                (self.stage, self.next_at) = (Stage::Draining, now.after(RESTART_DELAY));
+                self.enter(Stage::Draining);
+                self.next_at = now.after(RESTART_DELAY);
             }
-            Stage::Flushing | Stage::Sealing => self.stage = Stage::Settling,
+            Stage::Flushing | Stage::Sealing => self.enter(Stage::Settling),
             Stage::Waiting | Stage::Pulling | Stage::Settling | Stage::Promoting => {}
         }
     }
 
     pub fn on_pull_rejected(&mut self, now: Time) {
-        self.stage = match self.stage {
+        self.enter(match self.stage {
             Stage::Waiting | Stage::Fencing => Stage::Waiting,
             _ => Stage::Draining,
-        };
+        });
         self.outstanding = false;
         self.next_at = now.after(RESTART_DELAY);
     }
@@ -439,9 +476,25 @@ impl Target {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_proto::ids::Epoch;
+    use ashlar_proto::ids::ReplicaState;
 
     use super::*;
+
+    #[test]
+    fn a_target_that_skips_its_pull_is_a_violation_and_is_not_promoted() {
+        let member = Member {
+            peer: 0,
+            state: ReplicaState::Rebuilding,
+            rebuild_epoch: Epoch(1),
+            membership: 1,
+        };
+        let mut target = Target::new(0, member);
+        target.enter(Stage::Fencing);
+        assert!(target.on_fenced());
+        invariant::as_in_release(|| target.enter(Stage::Promoting));
+        assert!(invariant::take_violation().is_some());
+        assert!(target.is_draining());
+    }
 
     #[test]
     fn a_pull_that_is_about_to_end_is_asked_then() {

@@ -14,6 +14,7 @@
 //!   with an exchange that began after the last chunk finished.
 
 use ashlar_platform::clock::Time;
+use ashlar_platform::invariant;
 use ashlar_proto::ids::ChunkIndex;
 use ashlar_proto::layers::LayerList;
 use ashlar_proto::wire::{PullState, RequestBody};
@@ -172,9 +173,18 @@ impl Pull {
             self.source = Listing::from(from);
             self.target = Listing::from(from);
         }
+        invariant!(
+            self.agreement.stands || self.is_drained(),
+            "a pull lists nothing while an earlier merge is in flight"
+        );
         self.agreement.exchange = None;
         self.agreement.stands = true;
-        if complete {
+        if complete
+            && invariant!(
+                bracketed && self.is_done() && self.reads == 0 && !self.space.is_freeing(),
+                "a complete pull has applied every difference under one layer list"
+            )
+        {
             self.corrupt.check_complete()?;
             self.end(PullState::Complete, out);
         }

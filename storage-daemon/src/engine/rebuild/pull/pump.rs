@@ -1,6 +1,7 @@
 //! The pull's work loop: issues listings, comparisons, reads and merges up to its limits.
 
 use ashlar_platform::clock::Time;
+use ashlar_platform::invariant;
 use ashlar_proto::ids::{BLOCK_SIZE, ChunkIndex};
 use ashlar_proto::wire::{ChunkDigests, Digest, RequestBody};
 use smallvec::SmallVec;
@@ -46,17 +47,26 @@ impl Pull {
                 break;
             }
         }
-        let listed = !self.source.starved() && !self.target.starved();
-        let walked = self.source.head().is_none() && self.target.head().is_none();
-        let applied = self.tasks.is_empty() && self.applies == 0 && self.again.is_empty();
-        let is_done = listed && walked && applied;
+        let is_done = self.is_done();
         if self.space.is_freeing() {
-            if is_done || (applied && self.is_measured_enough()) {
+            if is_done || (self.is_drained() && self.is_measured_enough()) {
                 self.end_freeing(is_done, now, out);
             }
         } else if is_done {
             self.confirm(out);
         }
+    }
+
+    /// Whether no chunk is being compared, and no merge is outstanding.
+    pub(super) fn is_drained(&self) -> bool {
+        self.tasks.is_empty() && self.applies == 0 && self.again.is_empty()
+    }
+
+    /// Whether every chunk was compared, and every difference applied.
+    pub(super) fn is_done(&self) -> bool {
+        let listed = !self.source.starved() && !self.target.starved();
+        let walked = self.source.head().is_none() && self.target.head().is_none();
+        listed && walked && self.is_drained()
     }
 
     /// Whether nothing is left to free, and the rest need not be measured.
@@ -109,6 +119,7 @@ impl Pull {
             let target = target
                 .filter(|d| d.chunk == chunk)
                 .and_then(|_| self.target.take());
+            invariant!(chunk >= self.position, "a pull compares chunks in order");
             self.position = ChunkIndex(chunk.0.saturating_add(1));
             taken = true;
             if source == target {
@@ -226,6 +237,10 @@ impl Pull {
             {
                 return;
             }
+            invariant!(
+                !self.space.is_freeing(),
+                "a pull reads no data while it frees space"
+            );
             task.plan.runs.pop_front();
             task.reads += 1;
             self.reads += weight(run.range.count.into());
