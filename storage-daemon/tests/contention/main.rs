@@ -32,6 +32,7 @@ mod load;
 mod neighbors;
 mod shares;
 mod slow_disks;
+mod sync_bounds;
 mod volume;
 mod world;
 

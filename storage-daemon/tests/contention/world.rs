@@ -48,6 +48,8 @@ pub struct Setup {
     pub disk_bytes: u64,
     pub wal_bytes: u64,
     pub cache_bytes: usize,
+    /// The fewest writes between two syncs of the store.
+    pub stride_min: u32,
     /// The highest protocol version of the clients.
     pub protocol: u16,
 }
@@ -60,6 +62,7 @@ impl From<Hardware> for Setup {
             // Small, so that every measurement includes write-back.
             wal_bytes: 32 * MIB,
             cache_bytes: StoreConfig::default().cache_bytes,
+            stride_min: StoreConfig::default().write_back_stride_min,
             protocol: PROTOCOL_VERSION_MAX,
         }
     }
@@ -426,6 +429,7 @@ impl Node {
         }
         let config = StoreConfig {
             cache_bytes: setup.cache_bytes,
+            write_back_stride_min: setup.stride_min,
             ..StoreConfig::default()
         };
         let mut store = Store::open(config, setup.disk_bytes, [1; 16], Time(0));
