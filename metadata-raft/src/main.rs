@@ -96,7 +96,7 @@ struct Arguments {
     #[arg(long, env = "ASHLAR_METADATA_RECOVER", value_parser = ashlar_platform::boolean::parse)]
     recover: bool,
     /// Keep the feature level after an upgrade until `ashlar cluster finalize`, so that a rollback
-    /// stays possible. One member with it suffices. Prefer the variable, which releases before
+    /// stays possible. Set it on every member. Prefer the variable, which releases before
     /// 0.5.0 ignore.
     #[arg(long, env = "ASHLAR_HOLD_FEATURE_LEVEL", value_parser = ashlar_platform::boolean::parse)]
     hold_feature_level: bool,

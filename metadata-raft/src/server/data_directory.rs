@@ -35,7 +35,8 @@ pub(super) fn open(options: &Options, vitals: &Arc<Vitals>) -> Result<DataDirect
     let (log, witness_path) = (data.join("log"), data.join(WITNESS));
     let in_log = || {
         io_error(format!(
-            "cannot open the log in {} (if the disk is full, free some space; if the log stays \
+            "cannot open the log in {} (if another process has the lock, stop that process; if the \
+             disk is full, free some space; if neither is the cause and the log stays \
              unreadable, move it away, and the member recovers from the other members)",
             log.display()
         ))

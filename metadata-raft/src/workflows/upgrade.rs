@@ -47,7 +47,7 @@ pub struct UpgradeReport {
     pub held_back: bool,
     /// The processes that lack `supported_level` or are unreachable, while the cluster is below it.
     pub waiting_for: Vec<String>,
-    /// All of this in a sentence. It is empty without a hold and without a higher level.
+    /// All of this in a sentence. It is empty if there is nothing to report.
     pub summary: String,
 }
 
@@ -66,7 +66,7 @@ impl UpgradeReport {
         if waiting_for.len() > SUMMARIZED_MAX {
             waits.push_str("; and more");
         }
-        let held = format!("hold at feature level {feature_level}, so a rollback is possible");
+        let held = format!("hold at feature level {feature_level}");
         let summary = match (is_pending, held_back, waits.is_empty()) {
             (false, ..) if is_set => {
                 "the hold is set for the next upgrade; no feature level is held back".to_owned()
@@ -104,6 +104,8 @@ pub(crate) struct LevelSurvey {
     /// The highest level of a member.
     supported: u32,
     held_by: Vec<u64>,
+    /// The id and level of each responding member.
+    members: Vec<(u64, u32)>,
     /// The members were started to replace a lost cluster.
     recovers: bool,
     /// All but the clients and daemons that have `supported`, which block nothing.
@@ -115,16 +117,16 @@ impl LevelSurvey {
     pub async fn take(cx: &Context) -> Self {
         let members = cx.consensus.cluster().members;
         let responses = join_all(members.iter().map(|member| query(cx, member))).await;
-        let (mut processes, mut held_by) = (Vec::new(), Vec::new());
+        let (mut processes, mut held_by, mut levels) = (Vec::new(), Vec::new(), Vec::new());
         for (member, response) in members.iter().zip(responses) {
             processes.push(Process {
                 name: format!("member {} at {}", member.id, member.address),
                 level: response.map(|(level, _)| level),
             });
             held_by.extend(response.and_then(|(_, holds)| holds.then_some(member.id)));
+            levels.extend(response.map(|(level, _)| (member.id, level)));
         }
-        let levels = processes.iter().filter_map(|member| member.level);
-        let supported = levels.fold(level::spoken(), u32::max);
+        let supported = levels.iter().fold(level::spoken(), |high, m| high.max(m.1));
         // Read this after querying the members: a leader that lost its quorum in between has
         // discarded its reports.
         cx.with_view(|state, view| {
@@ -133,6 +135,7 @@ impl LevelSurvey {
                 reached: state.level().0,
                 supported,
                 held_by,
+                members: levels,
                 recovers: cx.consensus.startup().to_recover,
                 processes,
             }
@@ -169,7 +172,27 @@ impl LevelSurvey {
 
     pub fn report(&self) -> UpgradeReport {
         let (held_by, waiting_for) = (self.held_by.clone(), self.waiting_for(self.supported));
-        UpgradeReport::new(self.reached, self.supported, held_by, waiting_for)
+        let mut report = UpgradeReport::new(self.reached, self.supported, held_by, waiting_for);
+        let warnings = self
+            .members
+            .iter()
+            .filter_map(|member| self.warning(*member));
+        let parts = std::iter::once(report.summary).chain(warnings);
+        report.summary = Vec::from_iter(parts.filter(|part| !part.is_empty())).join("; ");
+        report
+    }
+
+    /// What an operator must correct on a member: U5, or a hold that is lost with another member.
+    fn warning(&self, (id, level): (u64, u32)) -> Option<String> {
+        if level < self.reached {
+            return Some(format!(
+                "member {id} is too old for feature level {}: upgrade it",
+                self.reached
+            ));
+        }
+        let lacks_hold = !self.held_by.is_empty() && !self.held_by.contains(&id);
+        (lacks_hold && level == self.supported)
+            .then(|| format!("member {id} lacks the hold: set it there too"))
     }
 }
 
@@ -242,6 +265,7 @@ mod tests {
             reached,
             supported: level::LEVEL,
             held_by: held_by.to_vec(),
+            members: Vec::new(),
             recovers: false,
             processes: processes.collect(),
         }
@@ -271,6 +295,18 @@ mod tests {
         assert!(held.held_back && held.summary.contains("`ashlar cluster finalize`"));
         let waiting = survey(2, &[], &[Some(2)]).report();
         assert!(!waiting.held_back && waiting.summary.ends_with("p0 supports only level 2"));
+    }
+
+    #[test]
+    fn the_report_names_members_that_lack_the_hold_or_the_level() {
+        let summary = |reached, held_by| {
+            let mut survey = survey(reached, held_by, &[]);
+            survey.members = vec![(1, level::LEVEL), (2, level::LEVEL), (3, 2)];
+            survey.report().summary
+        };
+        assert!(!summary(2, &[1, 2]).contains("member"));
+        assert!(summary(2, &[1]).ends_with("; member 2 lacks the hold: set it there too"));
+        assert!(summary(level::LEVEL, &[]).starts_with("member 3 is too old"));
     }
 
     #[test]

@@ -19,6 +19,7 @@ const PERIOD: Duration = Duration::from_secs(2);
 /// Runs for the life of the member.
 pub(crate) async fn run(cx: Arc<Context>, directory: PathBuf) {
     let mut role = cx.consensus.watch_role();
+    let mut applied = cx.consensus.shared().watch_applied();
     let mut kept = level::FIRST;
     let mut logged = String::new();
     loop {
@@ -48,7 +49,11 @@ pub(crate) async fn run(cx: Arc<Context>, directory: PathBuf) {
         if role.borrow_and_update().leading_term.is_some() {
             round(&cx, &mut logged).await;
         }
-        tokio::time::sleep(PERIOD).await;
+        // Until the level is recorded, an older release would start in this directory.
+        let rise = async {
+            while cx.consensus.state().level().0 == reached && applied.changed().await.is_ok() {}
+        };
+        let _ = tokio::time::timeout(PERIOD, rise).await;
     }
 }
 
