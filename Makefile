@@ -12,7 +12,7 @@ CLUSTER = $(TARGET)/debug/ashlar-kubernetes --tools "$$(.ci/install-go-tools.sh 
 # Ceph is absent on a machine without apt.
 CONTENDERS = --baseline $(TARGET)/baseline $$([ ! -d $(TARGET)/ceph ] || echo --ceph $(TARGET)/ceph)
 # Named together with test-system, these goals share its build and its pass of the test runner.
-MERGED = $(if $(filter test-system,$(MAKECMDGOALS)),$(filter test check-api,$(MAKECMDGOALS)))
+MERGED = $(if $(filter test-system,$(MAKECMDGOALS)),$(filter test $(if $(FILTER),,check-api),$(MAKECMDGOALS)))
 unless_merged = $(if $(filter $@,$(MERGED)),true,$(1))
 
 .DEFAULT_GOAL := help

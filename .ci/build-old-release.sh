@@ -44,6 +44,11 @@ release)
 esac
 mkdir -p "$destination"
 for name in $binaries; do
-    cp "$target/$profile/$name" "$destination"
+    # A move, because these must not stay in this tree's own output directory.
+    mv "$target/$profile/$name" "$destination"
+    if "$destination/$name" --version | grep -qwF "$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)"; then
+        echo "cannot build the earlier release: another build replaced $name; try again" >&2
+        exit 1
+    fi
 done
 echo "$commit-$profile" >"$destination/.stamp"

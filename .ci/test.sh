@@ -118,6 +118,8 @@ scale_test_groups() {
         "$(awk '/^MemTotal/ { print int($2 / 2 ^ 20 / 12) }' /proc/meminfo)" | sort -n | head -n 1)
     awk -v scale=$((scale > 1 ? scale : 1)) '/max-threads = [0-9]/ { $6 *= scale } { print }' \
         .config/nextest.toml >"$target/nextest.toml"
+    # Its default ignores CARGO_TARGET_DIR.
+    printf '[store]\ndir = "%s/nextest"\n' "$target" >>"$target/nextest.toml"
 }
 
 print_timings() {

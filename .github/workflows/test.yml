@@ -22,8 +22,8 @@ jobs:
           path: |
             /usr/local/cargo/registry
             target
-          key: ${{ matrix.target }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.ci/*.sh', '.github/workflows/test.yml') }}
-          restore-keys: ${{ matrix.target }}-
+          key: ${{ matrix.target }}--${{ hashFiles('Cargo.lock', 'Cargo.toml', '.ci/*.sh', '.github/workflows/test.yml') }}
+          restore-keys: ${{ matrix.target }}--
       # Cargo compares modification times, and the cache may be newer than the checkout.
       - run: cargo clean --workspace
       - run: make ${{ matrix.target }}
