@@ -1,6 +1,6 @@
 //! Every attachment state that two clients and a storage daemon can give a degraded volume.
 //!
-//! It uses only released names, so that it also runs in an earlier release.
+//! It uses only names that the previous release has, so that it also runs there.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -69,6 +69,12 @@ fn operations(m: &Machine) -> Vec<Operation> {
                 epoch,
             }),
             detach(n),
+            Action::Detach {
+                volume,
+                client,
+                evicted_grant: Some(grant.map_or(epoch, |a| a.epoch)),
+            }
+            .operation(),
             publish(&node, AttachMode::ReadOnly),
             publish(&node, AttachMode::Shared),
             unpublish(&node),

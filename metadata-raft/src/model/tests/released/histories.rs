@@ -1,6 +1,6 @@
 //! Seeded histories of volume commands, most of which fit the current state.
 //!
-//! It uses only released names, so that it also runs in an earlier release.
+//! It uses only names that the previous release has, so that it also runs there.
 
 use std::sync::Arc;
 
@@ -12,12 +12,15 @@ use ashlar_proto::placement::Placement;
 use ashlar_proto::scrub::ScrubCheckpoint;
 use ashlar_proto::ticket::PublicKey;
 
+use crate::model::events::{About, Kind, Observation};
 use crate::model::mirror::{MirrorChange, MirrorSettings, NewMirror};
 use crate::model::tests::volumes::{clones, trash};
 use crate::model::tests::*;
 
 const NODES: u8 = 4;
 const OTHER_POOL: PoolId = PoolId([8; 16]);
+/// From this level on, a history starts with a snapshot and also draws actions.
+const ACTIONS_LEVEL: u32 = 6;
 
 pub(super) struct History {
     pub machine: Machine,
@@ -28,7 +31,10 @@ pub(super) struct History {
 impl History {
     /// Every fourth history starts one level lower, and rises to `level` on the way.
     pub fn new(level: u32, seed: u64) -> Self {
-        let mut machine = Machine::with_volume(NODES, 3);
+        let mut machine = match level >= ACTIONS_LEVEL {
+            true => clones::used(),
+            false => Machine::with_volume(NODES, 3),
+        };
         machine.ok(raise(level - u32::from(seed.is_multiple_of(4))));
         machine.ok(Operation::CreatePool(Pool {
             id: OTHER_POOL,
@@ -74,6 +80,13 @@ impl History {
 
     fn draw(&mut self) -> Option<Operation> {
         let volumes: Vec<Arc<Volume>> = self.machine.state.volumes().cloned().collect();
+        if self.level >= ACTIONS_LEVEL && self.below(4) > 0 {
+            let volume = self.pick(volumes.iter().filter(|v| !v.is_restoring()))?;
+            return match self.below(2) {
+                0 => self.action(volume),
+                _ => self.relocation(volume),
+            };
+        }
         let first = volumes.iter().find(|v| !v.hidden && self.usually());
         let Some(volume) = first.or_else(|| self.pick(&volumes)) else {
             return self.creation();
@@ -373,6 +386,111 @@ impl History {
                 Operation::ChangeMirror(MirrorId([1; 16]), self.pick(changes)?)
             }
             _ => raise(self.level),
+        })
+    }
+
+    /// A command that needs an envelope, or one that prepares it.
+    fn action(&mut self, v: &Volume) -> Option<Operation> {
+        let (volume, (client, epoch)) = (v.id, self.actor(v));
+        let evicted = self.machine.state.absent(volume).cloned();
+        let action = match (self.below(16), evicted) {
+            (0..8, Some(grant)) => Action::Detach {
+                volume,
+                client: grant.client,
+                evicted_grant: Some(Epoch(grant.epoch.0 + u64::from(!self.usually()))),
+            },
+            (0, None) => Action::Detach {
+                volume,
+                client,
+                evicted_grant: Some(epoch),
+            },
+            (1, None) => {
+                return Some(Operation::SetAside {
+                    volume,
+                    client,
+                    epoch,
+                });
+            }
+            (2..5, None) => return self.creation(),
+            (5..10, _) => Action::EndMoves {
+                volume,
+                held: v.holder.as_ref().map(|_| (client, epoch)),
+            },
+            (10, _) => Action::Create {
+                content: Content::Restore(create("restored", VolumeId(self.fresh_id()), 3)),
+                settings: Settings::default(),
+                must_be_new: true,
+            },
+            (11, _) => Action::CutParent {
+                volume,
+                parent: v.parent?,
+                epoch,
+            },
+            (12, _) => Action::SpreadZones {
+                pool: self.pick(["fast", "other", "missing"])?.into(),
+                spread: self.pick([ZoneSpread::On, ZoneSpread::Off, ZoneSpread::Undecided])?,
+            },
+            (13, _) => Action::MigrateFamily {
+                volume,
+                to: self.pick([POOL, OTHER_POOL])?,
+                now_unix_ms: v.revision,
+            },
+            (14, _) => Action::RecordEvents(vec![self.observation(v)?, self.observation(v)?]),
+            _ => return Some(raise(self.level)),
+        };
+        Some(action.operation())
+    }
+
+    /// Some repeat an earlier one soon enough to be folded into it.
+    fn observation(&mut self, v: &Volume) -> Option<Observation> {
+        let kind = self.pick([Kind::Request, Kind::Client, Kind::Fault, Kind::Action])?;
+        let about = About::default().volume(&self.machine.state, v.id);
+        let unix_ms = self.machine.next as u64 * 20_000;
+        Some(Observation {
+            ends: kind == Kind::Fault && self.below(2) == 0,
+            ..Observation::new(kind, "Name", v.name.clone(), about, unix_ms)
+        })
+    }
+
+    /// The next step of a replica's move. A clone follows its parent.
+    fn relocation(&mut self, v: &Volume) -> Option<Operation> {
+        let (volume, epoch) = (v.id, v.epoch);
+        let Some(primary) = &v.holder else {
+            return self.opening(v);
+        };
+        let is_due = |r: &Replica| r.state != InSync || r.incarnation.0 == 0;
+        let Some((group, replica)) = v.all_replicas().find(|(_, r)| is_due(r)) else {
+            let parent = v.parent.and_then(|p| self.machine.state.volume(p.volume));
+            let replicas = parent.into_iter().flat_map(|p| p.all_replicas());
+            let followed = replicas.filter_map(|(_, r)| Some((r.disk, r.leaving_for?)));
+            let (from, to) = match followed.last() {
+                Some(followed) => followed,
+                None if v.is_moving() => return self.replication(v),
+                None => {
+                    let mut free = (1..=NODES).map(disk_id).filter(|d| v.groups_on(*d) == 0);
+                    (self.pick(v.disks())?, free.next()?)
+                }
+            };
+            return Some(Operation::MoveReplica { volume, from, to });
+        };
+        let (group, disk) = (GroupIndex(group as u32), replica.disk);
+        Some(match replica.state {
+            Stale => Operation::BeginRebuild {
+                volume,
+                epoch,
+                replicas: vec![(group, disk)],
+            },
+            Rebuilding | InSync => Operation::ChangeReplicas(ChangeReplicas {
+                volume,
+                client: primary.client,
+                epoch,
+                changes: vec![ReplicaChange {
+                    group,
+                    disk,
+                    state: InSync,
+                    incarnation: Incarnation(1),
+                }],
+            }),
         })
     }
 
