@@ -1,7 +1,8 @@
 //! The running Raft node: proposals, linearizable reads and leadership.
 //!
 //! Invariants:
-//! - Every command passes [`Consensus::propose`], which checks its size and feature level.
+//! - Every command passes [`Consensus::propose`], which encodes it and checks its size and
+//!   feature level.
 //! - A new cluster that awaits recovery (L2) accepts only registrations and the recovery itself.
 //!   Other callers get UNAVAILABLE, as without a quorum, so that attached volumes keep working.
 //! - The state lock is never held across an await.
@@ -34,10 +35,10 @@ use self::read_barrier::ReadBarrier;
 use self::role::Role;
 use self::survey::Survey;
 use crate::clock::unix_ms;
-use crate::metrics::{Outcome, Proposal};
+use crate::metrics::{self, Outcome};
 use crate::model::events::EventLog;
 use crate::model::recovery::STEP_BYTES_MAX;
-use crate::model::{Answer, Command, Operation, notable, validate};
+use crate::model::{Answer, Command, Mutation, Operation, Proposal, notable, validate};
 use crate::raft::codec;
 use crate::raft::state_machine::{Shared, StateGuard};
 use crate::raft::types::{MemberId, Raft};
@@ -179,16 +180,18 @@ impl Consensus {
     }
 
     /// Commits a command and returns its answer.
-    pub async fn propose(&self, command: Command) -> Result<Answer, Fault> {
-        self.check_may_propose(&command.operation)?;
-        check_length(&command)?;
+    pub async fn propose(&self, proposal: impl Into<Proposal>) -> Result<Answer, Fault> {
+        let proposal = proposal.into();
+        let command = proposal.encode()?;
+        self.check_may_propose(&proposal.mutation)?;
+        check_length(&command, command_bytes_max(&proposal.mutation))?;
         // If commits take longer than the timeout, only this lets a retry succeed.
-        if let Some(answer) = self.shared.state().remembered_answer(&command) {
+        if let Some(answer) = self.shared.state().remembered_answer(&proposal) {
             return Ok(answer);
         }
         self.shared.announce(&command.operation);
-        let actions = notable::describe(&self.state(), &command.operation, unix_ms());
-        let proposal = Proposal::begin();
+        let actions = notable::describe(&self.state(), &proposal.mutation, unix_ms());
+        let measured = metrics::Proposal::begin();
         // Boxed, so that openraft's large future is not part of every caller's.
         let write: Pin<Box<dyn Future<Output = _> + Send + '_>> =
             Box::pin(self.raft.client_write(command));
@@ -208,7 +211,7 @@ impl Consensus {
                 }
             },
         };
-        proposal.end(outcome);
+        measured.end(outcome);
         if !matches!(answer, Err(_) | Ok(Answer::Changed { applied: false, .. })) {
             let mut outbox = self.outbox();
             actions.into_iter().for_each(|action| outbox.add(action));
@@ -377,22 +380,25 @@ impl Consensus {
     }
 
     /// Rejects a command that must wait for the recovery or for a higher feature level.
-    fn check_may_propose(&self, operation: &Operation) -> Result<(), Fault> {
-        let registers = matches!(
-            operation,
-            Operation::RegisterNode(_)
-                | Operation::RegisterDisk(_)
-                | Operation::AdmitDisk { .. }
-                | Operation::RegisterAttacher(_)
-                | Operation::InitializeTickets { .. }
-                | Operation::RaiseLevel { .. }
+    fn check_may_propose(&self, mutation: &Mutation) -> Result<(), Fault> {
+        let serves_recovery = matches!(
+            mutation,
+            Mutation::Released(
+                Operation::RegisterNode(_)
+                    | Operation::RegisterDisk(_)
+                    | Operation::AdmitDisk { .. }
+                    | Operation::RegisterAttacher(_)
+                    | Operation::InitializeTickets { .. }
+                    | Operation::RaiseLevel { .. }
+                    | Operation::Restore(_)
+            )
         );
-        let restores = matches!(operation, Operation::Restore(step) if !step.is_envelope());
-        if !registers && !restores && self.awaits_recovery() {
+        if !serves_recovery && self.awaits_recovery() {
             return Err(not_recovered().into());
         }
-        let (reached, needed) = (self.shared.state().level().0, operation.level());
-        if needed > reached && !matches!(operation, Operation::RaiseLevel { .. }) {
+        let raises = matches!(mutation, Mutation::Released(Operation::RaiseLevel { .. }));
+        let (reached, needed) = (self.shared.state().level().0, mutation.level());
+        if needed > reached && !raises {
             return Err(Status::failed_precondition(format!(
                 "this operation needs feature level {needed}, but the cluster is at {reached}; \
                  {FINISH_UPGRADE}"
@@ -405,9 +411,8 @@ impl Consensus {
 
 /// Rejects oversized commands. Validation happens only on apply, when every member has already
 /// stored the command and will read it again at its next start.
-fn check_length(command: &Command) -> Result<(), Status> {
+fn check_length(command: &Command, most: usize) -> Result<(), Status> {
     let bytes = codec::encoded_bytes(command).map_err(|e| Status::internal(e.to_string()))?;
-    let most = command_bytes_max(&command.operation);
     if bytes <= most {
         return Ok(());
     }
@@ -417,11 +422,13 @@ fn check_length(command: &Command) -> Result<(), Status> {
     )))
 }
 
-fn command_bytes_max(operation: &Operation) -> usize {
-    match operation {
-        Operation::Restore(step) if !step.is_envelope() => STEP_BYTES_MAX + COMMAND_BYTES_MAX,
+fn command_bytes_max(mutation: &Mutation) -> usize {
+    match mutation {
+        Mutation::Released(Operation::Restore(_)) => STEP_BYTES_MAX + COMMAND_BYTES_MAX,
         // Each snapshot has labels of its own.
-        Operation::ReserveSnapshots(_) => validate::SNAPSHOT_VOLUMES_MAX * COMMAND_BYTES_MAX / 2,
+        Mutation::Released(Operation::ReserveSnapshots(_)) => {
+            validate::SNAPSHOT_VOLUMES_MAX * COMMAND_BYTES_MAX / 2
+        }
         _ => COMMAND_BYTES_MAX,
     }
 }

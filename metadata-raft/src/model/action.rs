@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - An action is logged as the oldest released `Operation` that holds all of it. Any other is
-//!   logged as JSON in an envelope, with its feature level.
+//!   logged as JSON, with its feature level.
 //! - A new field is omitted while it has its default (`skip_serializing_if`), because members
 //!   refuse unknown fields. Names are never changed.
 
@@ -13,15 +13,10 @@ use ashlar_proto::placement::Placement;
 use serde::{Deserialize, Serialize};
 
 use super::events::Observation;
-use super::recovery::RestoreStep;
 use super::{
-    Answer, CloneVolume, CreateVolume, Feature, ModifyVolume, Operation, Parent, Refusal, Response,
+    Answer, CloneVolume, CreateVolume, Feature, ModifyVolume, Operation, Parent, Response,
     Settings, State, ZoneSpread,
 };
-
-/// `Operation` cannot gain a variant, so the envelope is a `Restore`. Its `version` is this number
-/// plus the action's feature level.
-const ENVELOPE: u32 = 1 << 31;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -81,8 +76,9 @@ pub(crate) struct Changes {
 }
 
 impl Action {
-    /// The feature level of its envelope. The patterns name every field, so that a new one gets its level here.
-    fn level(&self) -> u32 {
+    /// Its feature level, unless it has a released form. The patterns name every field, so that a
+    /// new one gets its level here.
+    pub(super) fn level(&self) -> u32 {
         let extensions = Feature::Extensions.level();
         match self {
             Self::Create {
@@ -118,7 +114,7 @@ impl Action {
         }
     }
 
-    /// `Operation::kind` of its envelope.
+    /// Its `Operation::kind`, unless it has a released form.
     pub(super) fn kind(&self) -> u8 {
         match self {
             Self::Create { .. } => 200,
@@ -214,24 +210,14 @@ impl Action {
         })
     }
 
-    /// The form in which the action is logged.
-    pub fn operation(self) -> Operation {
-        if let Some(released) = self.clone().closest()
-            && Self::of(&released).is_ok_and(|same| same == self)
-        {
-            return released;
-        }
-        Operation::Restore(RestoreStep {
-            first: false,
-            version: ENVELOPE + self.level(),
-            // An empty envelope is refused when it is applied.
-            records: serde_json::to_vec(&self).unwrap_or_default(),
-            opening: None,
-        })
+    /// The oldest released command that holds all of the action, if any.
+    pub(super) fn released(&self) -> Option<Operation> {
+        let closest = self.clone().closest()?;
+        (Self::of(&closest).as_ref() == Some(self)).then_some(closest)
     }
 
-    /// The action of an envelope, or of a released command that an action has replaced.
-    pub(super) fn of(operation: &Operation) -> Result<Self, Refusal> {
+    /// The action that has replaced a released command, if any.
+    pub(super) fn of(operation: &Operation) -> Option<Self> {
         let create = |content, limits: Limits, must_be_new| Self::Create {
             content,
             settings: limits.into(),
@@ -240,7 +226,7 @@ impl Action {
         let modify =
             |modify, placement, weight| Self::Modify(modify, Changes { placement, weight });
         let none = Limits::default();
-        Ok(match operation.clone() {
+        Some(match operation.clone() {
             Operation::CreateVolume(new) => create(Content::Empty(new), none, false),
             Operation::CreateLimited(new, limits) => create(Content::Empty(new), limits, false),
             Operation::CreateNew(new, limits) => create(Content::Empty(new), limits, true),
@@ -258,20 +244,7 @@ impl Action {
                 client,
                 evicted_grant: None,
             },
-            Operation::Restore(step) if step.is_envelope() => serde_json::from_slice(&step.records)
-                .map_err(|error| Refusal::invalid(format!("cannot decode the command: {error}")))?,
-            _ => return Err(Refusal::internal("the command is no action")),
+            _ => return None,
         })
-    }
-}
-
-impl RestoreStep {
-    /// The feature level of the action that it carries, if it is an envelope.
-    pub(super) fn envelope_level(&self) -> Option<u32> {
-        self.version.checked_sub(ENVELOPE)
-    }
-
-    pub(crate) fn is_envelope(&self) -> bool {
-        self.envelope_level().is_some()
     }
 }

@@ -7,9 +7,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::State;
-use super::command::{Answer, Command, RequestKey};
+use super::command::{Answer, RequestKey};
 pub use super::stored::record::Remembered;
+use super::{Proposal, State};
 
 /// Most answers remembered.
 const ANSWERS_MAX: usize = 8192;
@@ -66,10 +66,10 @@ impl State {
         self.answers.get(request).is_some()
     }
 
-    /// The answer that applying `command` would repeat, if an earlier attempt was applied.
-    pub(crate) fn remembered_answer(&self, command: &Command) -> Option<Answer> {
-        let known = self.answers.get(&command.request)?;
-        (known.kind == command.operation.kind()).then(|| known.answer.clone())
+    /// The answer that applying `proposal` would repeat, if an earlier attempt was applied.
+    pub(crate) fn remembered_answer(&self, proposal: &Proposal) -> Option<Answer> {
+        let known = self.answers.get(&proposal.request)?;
+        (known.kind == proposal.mutation.kind()).then(|| known.answer.clone())
     }
 }
 

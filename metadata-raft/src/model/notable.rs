@@ -5,11 +5,27 @@ use std::collections::BTreeSet;
 use ashlar_proto::ids::{DiskId, ReplicaState, VolumeId};
 
 use super::events::{About, Kind, Observation};
-use super::{Action, ChangeReplicas, Operation, Outcome, State};
+use super::{Action, ChangeReplicas, Mutation, Operation, Outcome, State};
 
 /// Describes a command that is about to be applied to `state`. Most commands need no entry.
-pub(crate) fn describe(state: &State, operation: &Operation, unix_ms: u64) -> Vec<Observation> {
+pub(crate) fn describe(state: &State, mutation: &Mutation, unix_ms: u64) -> Vec<Observation> {
     let words = Words { state, unix_ms };
+    match mutation {
+        Mutation::Released(operation) => describe_released(&words, operation),
+        Mutation::Action(Action::CutParent { volume, .. }) => {
+            vec![words.volume("CloneFlattened", *volume)]
+        }
+        Mutation::Action(Action::Detach {
+            volume,
+            evicted_grant: Some(_),
+            ..
+        }) => vec![words.volume("ClientDetached", *volume)],
+        Mutation::Action(_) => Vec::new(),
+    }
+}
+
+fn describe_released(words: &Words<'_>, operation: &Operation) -> Vec<Observation> {
+    let state = words.state;
     match operation {
         Operation::ChangeReplicas(change) => words.replica_changes(change),
         Operation::BeginRebuild {
@@ -59,15 +75,6 @@ pub(crate) fn describe(state: &State, operation: &Operation, unix_ms: u64) -> Ve
             });
             seen.collect()
         }
-        Operation::Restore(step) if step.is_envelope() => match Action::of(operation) {
-            Ok(Action::CutParent { volume, .. }) => vec![words.volume("CloneFlattened", volume)],
-            Ok(Action::Detach {
-                volume,
-                evicted_grant: Some(_),
-                ..
-            }) => vec![words.volume("ClientDetached", volume)],
-            _ => Vec::new(),
-        },
         _ => Vec::new(),
     }
 }

@@ -92,13 +92,12 @@ pub(crate) struct Detach {
 }
 
 impl Detach {
-    pub fn operation(&self) -> Operation {
-        let action = Action::Detach {
+    pub fn action(&self) -> Action {
+        Action::Detach {
             volume: self.volume,
             client: self.client,
             evicted_grant: self.evicted_grant,
-        };
-        action.operation()
+        }
     }
 }
 

@@ -2,13 +2,14 @@
 //!
 //! Invariants:
 //! - State, last applied position and membership change together, under one lock.
+//! - An entry that this binary cannot apply changes none of them, and ends Raft (X2).
 //! - A snapshot is taken from a consistent copy (volumes are shared, not copied) and written to its file
 //!   outside of the lock and of the async threads.
 //! - Every change is published after it is applied; a subscriber that cannot keep up learns that it lost
 //!   some.
 
 use std::io;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use ashlar_platform::level;
 use ashlar_proto::ids::{SnapshotNumber, VolumeId};
@@ -20,7 +21,7 @@ use tokio::sync::{broadcast, watch};
 
 use super::snapshot_file::{self, SnapshotDirectory, SnapshotHandle};
 use super::types::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
-use crate::model::{self, Change, Operation, State};
+use crate::model::{Change, Command, Operation, Proposal, State};
 
 type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotHandle>;
 
@@ -49,6 +50,7 @@ pub struct Shared {
     changes: broadcast::Sender<Changes>,
     ahead: broadcast::Sender<Ahead>,
     progress: watch::Sender<()>,
+    stop_reason: Arc<OnceLock<String>>,
 }
 
 /// Access to the applied state.
@@ -101,6 +103,11 @@ impl Shared {
         self.ahead.subscribe()
     }
 
+    /// Why this binary cannot apply the next entry, once it has reached such an entry.
+    pub(crate) fn stop_reason(&self) -> Option<&str> {
+        self.stop_reason.get().map(String::as_str)
+    }
+
     fn write(&self) -> RwLockWriteGuard<'_, Applied> {
         self.applied.write().unwrap_or_else(PoisonError::into_inner)
     }
@@ -136,6 +143,20 @@ fn check_level(needed: u32, what: &str) -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::InvalidData, message))
 }
 
+/// Fails on a command that this binary does not know. Skipping it would lead to another state than
+/// that of the other members.
+fn decode(command: Command, index: u64) -> io::Result<Proposal> {
+    check_level(required_level(&command.operation), "the log")?;
+    Proposal::decode(command).map_err(|error| {
+        let message = format!(
+            "release {} cannot decode the command in log entry {index}: {error}; start the release \
+             that the cluster runs",
+            level::RELEASE
+        );
+        io::Error::new(io::ErrorKind::InvalidData, message)
+    })
+}
+
 /// See the module.
 pub struct StateMachine {
     shared: Shared,
@@ -162,6 +183,7 @@ impl StateMachine {
             changes: broadcast::channel(CHANGES_QUEUE).0,
             ahead: broadcast::channel(AHEAD_QUEUE).0,
             progress: watch::Sender::new(()),
+            stop_reason: Arc::default(),
         };
         Ok(Self {
             shared,
@@ -232,23 +254,23 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         while let Some((entry, responder)) = entries.try_next().await? {
             let log_id = entry.log_id();
-            if let EntryPayload::Normal(command) = &entry.payload {
-                // Guessing at what is not known would make another state of the same log.
-                check_level(required_level(&command.operation), "the log")?;
-            }
+            let (proposal, membership) = match entry.payload {
+                EntryPayload::Blank => (None, None),
+                EntryPayload::Normal(command) => {
+                    let decoded = decode(command, log_id.index).inspect_err(|error| {
+                        self.shared.stop_reason.get_or_init(|| error.to_string());
+                    });
+                    (Some(decoded?), None)
+                }
+                EntryPayload::Membership(membership) => (None, Some(membership)),
+            };
             let (response, changes) = {
                 let mut applied = self.shared.write();
                 applied.last_applied = Some(log_id);
-                let response = match entry.payload {
-                    EntryPayload::Blank => None,
-                    EntryPayload::Normal(command) => {
-                        Some(model::apply(&mut applied.state, &command))
-                    }
-                    EntryPayload::Membership(membership) => {
-                        applied.membership = StoredMembership::new(Some(log_id), membership);
-                        None
-                    }
-                };
+                if let Some(membership) = membership {
+                    applied.membership = StoredMembership::new(Some(log_id), membership);
+                }
+                let response = proposal.map(|proposal| proposal.apply(&mut applied.state));
                 (response, applied.state.take_changes())
             };
             self.shared.publish(changes);

@@ -5,11 +5,11 @@ use std::ops::Range;
 use std::sync::{Arc, Barrier, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
-use ashlar_proto::ids::SnapshotId;
-use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
+use ashlar_proto::ids::{ClusterId, SnapshotId};
+use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _, RaftStateMachine as _};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::testing::{blank_ent, log_id};
-use openraft::{EntryPayload, RaftLogReader as _, StorageError};
+use openraft::{EntryPayload, RaftLogReader as _, RaftSnapshotBuilder as _, StorageError};
 use tempfile::TempDir;
 
 use super::codec;
@@ -19,7 +19,7 @@ use super::sled_engine::SledEngine;
 use super::snapshot_file::SnapshotDirectory;
 use super::state_machine::StateMachine;
 use super::types::{Entry, SnapshotMeta, StoredMembership, TypeConfig};
-use crate::model::{Command, Operation, RequestKey, State};
+use crate::model::{Action, Command, Operation, RequestKey, State};
 
 struct Builder;
 
@@ -36,6 +36,33 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
 #[tokio::test]
 async fn conforms_to_openraft() {
     Suite::test_all(Builder).await.unwrap();
+}
+
+#[tokio::test]
+async fn no_snapshot_covers_an_undecodable_command_or_a_later_one() {
+    let (_directory, _, mut machine) = Builder.build().await.unwrap();
+    let mut undecodable = Action::RecordEvents(Vec::new()).operation();
+    if let Operation::Restore(step) = &mut undecodable {
+        step.records = br#"{"Unknown":{}}"#.into();
+    }
+    let later = Operation::InitializeCluster(ClusterId([1; 16]));
+    let operations = [Operation::ForgetGarbage(Vec::new()), undecodable, later];
+    let entries = (1..).zip(operations).map(|(index, operation)| {
+        let request = RequestKey::generate();
+        let entry = Entry {
+            payload: EntryPayload::Normal(Command { request, operation }),
+            ..blank_ent::<TypeConfig>(1, 1, index)
+        };
+        Ok((entry, None))
+    });
+    let error = machine
+        .apply(futures::stream::iter(entries))
+        .await
+        .unwrap_err();
+    assert!(error.to_string().contains("log entry 2"), "{error}");
+    assert!(machine.shared().state().cluster().is_nil());
+    let snapshot = machine.get_snapshot_builder().await.build_snapshot().await;
+    assert_eq!(snapshot.unwrap().meta.last_log_id.unwrap().index, 1);
 }
 
 /// Sled, and how many entries each removal took; 0: a sync.

@@ -42,7 +42,7 @@ use crate::raft::config::raft_config;
 use crate::raft::elections;
 use crate::raft::network::NetworkFactory;
 use crate::raft::server::{Admission, RaftServer};
-use crate::raft::state_machine::StateMachine;
+use crate::raft::state_machine::{Shared, StateMachine};
 use crate::raft::timers::{self, Contact};
 use crate::raft::types::Raft;
 use crate::raft::vitals::{STALL, Vitals};
@@ -191,7 +191,7 @@ impl Running {
             .with_vitals(vitals.clone());
         let raft = Raft::new(options.id, config, network, store.clone(), machine)
             .await
-            .map_err(|e| StartError::Raft(e.to_string()))?;
+            .map_err(|e| log_error(&shared).unwrap_or_else(|| StartError::Raft(e.to_string())))?;
 
         let (role, role_receiver) = watch::channel(Role::default());
         let consensus = Consensus::new(
@@ -290,9 +290,12 @@ impl Running {
 
     /// Returns when this member has failed for good. The caller must then stop it.
     pub async fn ended(&self) -> StartError {
+        let consensus = &self.member.context.consensus;
         tokio::select! {
             why = self.refused() => why,
-            why = consensus_ended(self.member.context.consensus.raft()) => StartError::Ended(why),
+            why = consensus_ended(consensus.raft()) => {
+                log_error(consensus.shared()).unwrap_or(StartError::Ended(why))
+            }
         }
     }
 
@@ -345,6 +348,12 @@ impl Drop for Running {
     fn drop(&mut self) {
         self.role.send_modify(|r| r.stopping = true);
     }
+}
+
+/// The error of a member that has stopped at a log entry (X2). Its disk is not the cause.
+fn log_error(shared: &Shared) -> Option<StartError> {
+    let source = io::Error::new(io::ErrorKind::InvalidData, shared.stop_reason()?);
+    Some(io_error("cannot apply the Raft log")(source))
 }
 
 /// Returns when Raft has stopped, as after a failed log or snapshot write. It never restarts.

@@ -23,7 +23,7 @@ use super::dedup::Remembered;
 use super::drain::no_such_node;
 use super::mirror::MirrorChange;
 use super::refusal::Refusal;
-use super::{Action, Change, Feature, State, validate};
+use super::{Action, Change, Feature, Mutation, Proposal, State, validate};
 
 /// Volumes up to which debug builds check the whole state after each apply.
 #[cfg(debug_assertions)]
@@ -31,44 +31,49 @@ const FULL_CHECK_VOLUMES_MAX: usize = 64;
 
 /// Applies a command. A refusal changes nothing. A request that was already answered is not executed
 /// again.
+///
+/// A command that this release cannot decode is refused. A member must stop at it instead (X2).
 pub fn apply(state: &mut State, command: &Command) -> Response {
-    let operation = &command.operation;
-    // Decoded once, for its kind and its effect. `execute` refuses an envelope that does not decode.
-    let action = match operation {
-        Operation::Restore(step) if step.is_envelope() => Action::of(operation).ok(),
-        _ => None,
-    };
-    let kind = action
-        .as_ref()
-        .map_or_else(|| operation.kind(), Action::kind);
-    let again = planted(PlantedBug::RetriesRunAgain);
-    if let Some(known) = state.answers.get(&command.request).filter(|_| !again) {
-        if known.kind != kind {
-            return Err(Refusal::invalid(
-                "request_id: already used for another kind of request; generate a new id for \
-                 every request",
-            ));
+    let proposal = Proposal::decode(command.clone())
+        .map_err(|error| Refusal::invalid(format!("cannot decode the command: {error}")))?;
+    proposal.apply(state)
+}
+
+impl Proposal {
+    /// [`apply`] of a decoded command.
+    pub fn apply(&self, state: &mut State) -> Response {
+        let (request, kind) = (self.request, self.mutation.kind());
+        let again = planted(PlantedBug::RetriesRunAgain);
+        if let Some(known) = state.answers.get(&request).filter(|_| !again) {
+            if known.kind != kind {
+                return Err(Refusal::invalid(
+                    "request_id: already used for another kind of request; generate a new id for \
+                     every request",
+                ));
+            }
+            return Ok(known.answer.clone());
         }
-        return Ok(known.answer.clone());
+        let answer = match &self.mutation {
+            Mutation::Released(operation) => execute(state, operation)?,
+            Mutation::Action(action) => action.apply(state)?,
+        };
+        if !matches!(answer, Answer::Changed { applied: false, .. })
+            && self.mutation.is_remembered()
+        {
+            state.answers.insert(Remembered {
+                request,
+                kind,
+                answer: answer.clone(),
+            });
+        }
+        #[cfg(debug_assertions)]
+        if state.volumes.len() <= FULL_CHECK_VOLUMES_MAX
+            && let Err(broken) = super::check_state(state)
+        {
+            panic!("invariant broken by {self:?}: {broken}");
+        }
+        Ok(answer)
     }
-    let answer = match action {
-        Some(action) => action.apply(state)?,
-        None => execute(state, operation)?,
-    };
-    if !matches!(answer, Answer::Changed { applied: false, .. }) && operation.is_remembered() {
-        state.answers.insert(Remembered {
-            request: command.request,
-            kind,
-            answer: answer.clone(),
-        });
-    }
-    #[cfg(debug_assertions)]
-    if state.volumes.len() <= FULL_CHECK_VOLUMES_MAX
-        && let Err(broken) = super::check_state(state)
-    {
-        panic!("invariant broken by {command:?}: {broken}");
-    }
-    Ok(answer)
 }
 
 impl Operation {
@@ -126,8 +131,7 @@ impl Operation {
             Self::AddTicketKey { .. } => 45,
             Self::UseTicketKey { .. } => 46,
             Self::SetTicketPolicy(_) => 47,
-            Self::Restore(step) if step.is_envelope() => Action::of(self).map_or(48, |a| a.kind()),
-            Self::Restore(_) => 48,
+            Self::Restore(step) => step.kind(),
             Self::RaiseLevel { .. } => 49,
             Self::ModifyVolume(_) => 50,
             Self::CreateLimited(..) => 51,
@@ -166,10 +170,7 @@ impl Operation {
     }
 
     /// Whether answers are kept: not for what is idempotent by itself.
-    fn is_remembered(&self) -> bool {
-        if let Self::Restore(step) = self {
-            return step.is_envelope();
-        }
+    pub(super) fn is_remembered(&self) -> bool {
         !matches!(
             self,
             Self::InitializeCluster(_)
@@ -199,6 +200,7 @@ impl Operation {
                 | Self::AddTicketKey { .. }
                 | Self::UseTicketKey { .. }
                 | Self::SetTicketPolicy(_)
+                | Self::Restore(_)
                 | Self::RaiseLevel { .. }
                 | Self::EndMigration { .. }
                 | Self::NoteIdle { .. }
@@ -324,9 +326,8 @@ fn execute(state: &mut State, operation: &Operation) -> Response {
             accepted_until_unix_ms,
         } => Ok(state.use_ticket_key(*key, *now_unix_ms, *accepted_until_unix_ms)),
         Operation::SetTicketPolicy(policy) => state.set_ticket_policy(*policy),
-        Operation::Restore(step) if !step.is_envelope() => state.restore_step(step),
-        Operation::Restore(..)
-        | Operation::CreateVolume(..)
+        Operation::Restore(step) => state.restore_step(step),
+        Operation::CreateVolume(..)
         | Operation::CreateLimited(..)
         | Operation::CreateNew(..)
         | Operation::CreateToRestore(..)
@@ -336,7 +337,9 @@ fn execute(state: &mut State, operation: &Operation) -> Response {
         | Operation::ModifyVolume(..)
         | Operation::ModifyPlaced(..)
         | Operation::ModifyWeighted(..)
-        | Operation::DetachClient { .. } => Action::of(operation)?.apply(state),
+        | Operation::DetachClient { .. } => Action::of(operation)
+            .ok_or_else(|| Refusal::internal("the command is no action"))?
+            .apply(state),
         Operation::RaiseLevel { level, release } => Ok(state.raise_level(*level, release)),
         Operation::LabelVolume(change) => state.label_volume(change),
         Operation::MigrateVolume {

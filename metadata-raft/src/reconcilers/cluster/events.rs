@@ -13,7 +13,7 @@ use crate::consensus::fault::Fault;
 use crate::context::Context;
 use crate::health::{awaits_reports, faults};
 use crate::model::events::{About, Kind, Observation, Topic};
-use crate::model::{Action, Command, Feature};
+use crate::model::{Action, Feature, Proposal};
 use crate::reconcilers::pacing::Reconciler;
 
 const PERIOD: Duration = Duration::from_secs(1);
@@ -65,8 +65,8 @@ pub(crate) async fn commit(consensus: &Consensus) {
         let Some((request, batch)) = consensus.outbox().batch() else {
             return;
         };
-        let operation = Action::RecordEvents(batch).operation();
-        match consensus.propose(Command { request, operation }).await {
+        let proposal = Proposal::new(request, Action::RecordEvents(batch));
+        match consensus.propose(proposal).await {
             Ok(_) => {}
             Err(Fault::Status(status)) if status.code() == tonic::Code::InvalidArgument => {
                 tracing::warn!(%status, "dropped events that the log does not accept");

@@ -16,7 +16,7 @@ use ashlar_proto::ids::ClientId;
 use crate::consensus::role::leads;
 use crate::context::Context;
 use crate::leader::client_search::SEARCH_TIME;
-use crate::model::{Command, RequestKey, State};
+use crate::model::{Command, Proposal, RequestKey, State};
 use crate::planner::evict;
 
 /// Pause between rounds.
@@ -67,12 +67,9 @@ async fn round(cx: &Context, after: Option<Duration>) {
             client = %detach.client,
             "detaching an evicted client, because its volume's replicas lost power and cannot be rebuilt while it may return"
         );
-        let command = Command {
-            request: RequestKey::generate(),
-            operation: detach.operation(),
-        };
+        let proposal = Proposal::new(RequestKey::generate(), detach.action());
         // If the leader has changed, the next round plans again.
-        let _ = cx.consensus.propose(command).await;
+        let _ = cx.consensus.propose(proposal).await;
     }
     let clients = silent.iter().map(|s| s.client).collect();
     let missing = cx.leader.client_search.update(Instant::now(), &clients);

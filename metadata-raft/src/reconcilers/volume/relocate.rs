@@ -15,7 +15,7 @@ use ashlar_proto::rpc::metadata as pb;
 
 use crate::consensus::fault::Fault;
 use crate::context::Context;
-use crate::model::{Action, Command, Feature, MoveGroups, Operation, RequestKey};
+use crate::model::{Action, Command, Feature, MoveGroups, Operation, Proposal, RequestKey};
 use crate::planner::relocation::family::{self, Parents};
 use crate::planner::relocation::locality::Stays;
 use crate::planner::relocation::rebalance::Balancing;
@@ -197,10 +197,9 @@ impl Round {
                 continue;
             }
             let end = |held| {
-                cx.consensus.propose(Command {
-                    request: RequestKey::generate(),
-                    operation: Action::EndMoves { volume, held }.operation(),
-                })
+                let action = Action::EndMoves { volume, held };
+                cx.consensus
+                    .propose(Proposal::new(RequestKey::generate(), action))
             };
             match while_held(cx, volume, end).await {
                 Ok(_) => cx.leader.removals.forget(volume),

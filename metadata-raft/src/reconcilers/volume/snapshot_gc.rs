@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::context::Context;
 use crate::leader::liveness::View;
 use crate::leader::liveness::layers::{self, Left};
-use crate::model::{Action, Command, Feature, Operation, RequestKey, State, validate};
+use crate::model::{Action, Feature, Mutation, Operation, Proposal, RequestKey, State, validate};
 use crate::reconcilers::pacing::{RESYNC_PERIOD, Reconciler};
 
 /// Pause between rounds while a snapshot is pending or deleting.
@@ -50,13 +50,11 @@ async fn round(cx: &Context) -> bool {
         (!done.is_empty()).then_some(Operation::ForgetSnapshots(done)),
         (!left_over.is_empty()).then_some(Operation::DeleteSnapshots(left_over)),
     ];
-    for operation in operations.into_iter().flatten().chain(cuts) {
-        tracing::info!(?operation, "cleaning up snapshots");
-        let command = Command {
-            request: RequestKey::generate(),
-            operation,
-        };
-        if cx.consensus.propose(command).await.is_err() {
+    let mutations = operations.into_iter().flatten().map(Mutation::from);
+    for mutation in mutations.chain(cuts) {
+        tracing::info!(operation = ?mutation, "cleaning up snapshots");
+        let proposal = Proposal::new(RequestKey::generate(), mutation);
+        if cx.consensus.propose(proposal).await.is_err() {
             // The leadership or the quorum was lost.
             return false;
         }
@@ -65,7 +63,7 @@ async fn round(cx: &Context) -> bool {
 }
 
 /// Commands that unlink the clones that every disk has reported as flattened.
-pub(crate) fn parent_cuts(state: &State, view: &View<'_>) -> Vec<Operation> {
+pub(crate) fn parent_cuts(state: &State, view: &View<'_>) -> Vec<Mutation> {
     let clones = state.clones().filter_map(|id| state.volume(id));
     let cut = clones.filter_map(|clone| {
         let parent = clone.parent.filter(|_| clone.opened_once)?;
@@ -77,8 +75,8 @@ pub(crate) fn parent_cuts(state: &State, view: &View<'_>) -> Vec<Operation> {
                 parent,
                 epoch,
             }
-            .operation(),
-            false => Operation::CutParent { volume, parent },
+            .into(),
+            false => Operation::CutParent { volume, parent }.into(),
         })
     });
     cut.take(validate::BATCH_MAX).collect()

@@ -8,7 +8,8 @@ use crate::consensus::fault::{Fault, unexpected};
 use crate::context::Context;
 use crate::leader::liveness::View;
 use crate::model::{
-    Action, Answer, Command, Feature, FlattenPolicy, Operation, Pool, RequestKey, ZoneSpread, view,
+    Action, Answer, Command, Feature, FlattenPolicy, Mutation, Operation, Pool, Proposal,
+    RequestKey, ZoneSpread, view,
 };
 use crate::rpc::convert;
 
@@ -121,7 +122,7 @@ async fn set_zone_spread(
         pool: pool.name,
         spread,
     };
-    propose_pool(cx, RequestKey::generate(), action.operation()).await
+    propose_pool(cx, RequestKey::generate(), action).await
 }
 
 /// Sets the flatten policy, which is a separate command. A retried request sets it again.
@@ -148,9 +149,13 @@ async fn set_flatten_policy(
 async fn propose_pool(
     cx: &Context,
     request: RequestKey,
-    operation: Operation,
+    mutation: impl Into<Mutation>,
 ) -> Result<pb::Pool, Fault> {
-    match cx.consensus.propose(Command { request, operation }).await? {
+    match cx
+        .consensus
+        .propose(Proposal::new(request, mutation))
+        .await?
+    {
         Answer::Pool(pool) => Ok(cx.with_view(|_, view| pool_message(view, &pool))),
         other => Err(unexpected(&other)),
     }

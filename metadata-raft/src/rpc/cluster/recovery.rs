@@ -82,9 +82,6 @@ pub(crate) async fn restore_state(
         records: request.records,
         opening,
     };
-    if step.is_envelope() {
-        return Err(Status::invalid_argument("version: is not that of an image").into());
-    }
     let command = Command {
         request: convert::request_key(&request.request_id)?,
         operation: Operation::Restore(step),

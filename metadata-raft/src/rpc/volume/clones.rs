@@ -64,21 +64,20 @@ async fn clone_in_place(
     let plan =
         cx.with_view(|state, view| plan(state, view, &key, &request, source, cx.new_volume_id()))?;
     let must_be_new = enforces_new_name(cx, request.must_be_new);
-    let operation = |clone| {
+    let action = |clone| {
         let (content, settings) = (Content::Clone(clone), convert::settings(&request));
         Action::Create {
             content,
             settings,
             must_be_new,
         }
-        .operation()
     };
     let (mut clone, of) = match plan {
         Plan::Existing(volume) => return Ok(*volume),
         Plan::Make(clone, of) => (clone, of),
     };
     if !clone.snapshot.is_nil() {
-        return propose_volume(cx, key, operation(clone)).await;
+        return propose_volume(cx, key, action(clone)).await;
     }
     let id = SnapshotId::generate();
     let mut reserve = ReserveSnapshots {
@@ -103,7 +102,7 @@ async fn clone_in_place(
     {
         clone.size_bytes = taken.size_bytes;
     }
-    let made = propose_volume(cx, key, operation(clone)).await;
+    let made = propose_volume(cx, key, action(clone)).await;
     drop(taking);
     made
 }

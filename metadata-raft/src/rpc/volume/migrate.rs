@@ -12,7 +12,7 @@ use super::{find_volume, propose_volume, remembered_volume};
 use crate::clock::unix_ms;
 use crate::consensus::fault::Fault;
 use crate::context::Context;
-use crate::model::{Action, Feature, Operation, RequestKey, no_such_pool};
+use crate::model::{Action, Feature, Mutation, Operation, RequestKey, no_such_pool};
 use crate::planner::placement::migration_space;
 use crate::planner::relocation::migrate;
 use crate::rpc::convert::{self, volume_id};
@@ -76,20 +76,21 @@ async fn start_migration(
         Ok::<_, Fault>(pool.id)
     })?;
     let (volume, now_unix_ms) = (id, unix_ms());
-    let operation = match subject {
+    let mutation: Mutation = match subject {
         Subject::Family => Action::MigrateFamily {
             volume,
             to,
             now_unix_ms,
         }
-        .operation(),
+        .into(),
         Subject::Volume | Subject::NewClone => Operation::MigrateVolume {
             volume,
             to,
             now_unix_ms,
-        },
+        }
+        .into(),
     };
-    let sent = propose_volume(cx, key, operation).await;
+    let sent = propose_volume(cx, key, mutation).await;
     cx.leader.hints.relocate.notify_one();
     sent
 }

@@ -27,7 +27,7 @@ use crate::consensus::fault::{Fault, unexpected};
 use crate::context::Context;
 use crate::health::health_message;
 use crate::leader::liveness::View;
-use crate::model::{Answer, Command, Feature, Operation, RequestKey, State, Volume, view};
+use crate::model::{Answer, Feature, Mutation, Proposal, RequestKey, State, Volume, view};
 
 pub(crate) fn volume_message(cx: &Context, volume: &Volume) -> pb::Volume {
     cx.with_view(|_, view| judged_message(view, volume))
@@ -45,9 +45,13 @@ pub(crate) fn judged_message(view: &View<'_>, volume: &Volume) -> pb::Volume {
 pub(crate) async fn propose_volume(
     cx: &Context,
     request: RequestKey,
-    operation: Operation,
+    mutation: impl Into<Mutation>,
 ) -> Result<pb::Volume, Fault> {
-    match cx.consensus.propose(Command { request, operation }).await? {
+    match cx
+        .consensus
+        .propose(Proposal::new(request, mutation))
+        .await?
+    {
         Answer::Volume(volume) => Ok(volume_message(cx, &volume)),
         other => Err(unexpected(&other)),
     }

@@ -80,13 +80,11 @@ pub(crate) async fn modify_volume(
                         held,
                         ..planned.modify
                     };
-                    propose_volume(cx, key, Action::Modify(modify, changes).operation())
+                    propose_volume(cx, key, Action::Modify(modify, changes))
                 })
                 .await
             }
-            None => {
-                propose_volume(cx, key, Action::Modify(planned.modify, changes).operation()).await
-            }
+            None => propose_volume(cx, key, Action::Modify(planned.modify, changes)).await,
         }
     };
     let modified = commit_planned(plan, commit).await;

@@ -39,7 +39,7 @@ pub(crate) async fn create_volume(
     }
     let settings = convert::settings(&request);
     let must_be_new = enforces_new_name(cx, request.must_be_new) && !request.restore;
-    let operation = |create| {
+    let action = |create| {
         let content = match request.restore {
             true => Content::Restore(create),
             false => Content::Empty(create),
@@ -49,12 +49,11 @@ pub(crate) async fn create_volume(
             settings: settings.clone(),
             must_be_new,
         }
-        .operation()
     };
     // Fixed for the request, so that plans differ only if the state does.
     let (id, now) = (cx.new_volume_id(), unix_ms());
     let plan = || plan_volume(cx, &key, &request, &settings, id, now);
-    let commit = |create: CreateVolume| propose_volume(cx, key, operation(create));
+    let commit = |create: CreateVolume| propose_volume(cx, key, action(create));
     // Apply validates the command, so a successful creation needs no read barrier. Any other
     // outcome does, including a refusal, which may result from a stale plan.
     if let Ok(Plan::Commit(create)) = plan() {

@@ -40,10 +40,10 @@ fn a_released_command_needs_no_higher_level_as_an_action() {
     let (mut history, mut kinds) = (History::new(5, 1), std::collections::BTreeSet::new());
     for _ in 0..3000 {
         let (released, _) = history.step();
-        if let Ok(action) = Action::of(&released) {
+        if let Some(action) = Action::of(&released) {
             let logged = action.clone().operation();
             assert!(logged.level() <= released.level(), "{released:?}");
-            assert_eq!(Action::of(&logged), Ok(action));
+            assert_eq!(Action::of(&logged), Some(action));
             kinds.insert(released.kind());
         }
     }
@@ -61,6 +61,18 @@ fn an_action_without_a_released_form_is_applied_once_from_its_envelope() {
     assert_eq!(m.state.limits(VOLUME).read_iops, 7);
     assert_eq!(apply(&mut m.state, &command), Ok(first));
     assert_eq!(m.refused(exclusive_restore()), RefusalCode::AlreadyExists);
+}
+
+#[test]
+fn a_proposal_keeps_its_level_and_kind_in_the_log() {
+    for line in include_str!("../../../../testdata/pinned/actions.jsonl").lines() {
+        let proposal = Proposal::new(key(1), serde_json::from_str::<Action>(line).unwrap());
+        let logged: Command = decode(&encode(&proposal.encode().unwrap()).unwrap()).unwrap();
+        let (operation, mutation) = (&logged.operation, &proposal.mutation);
+        assert_eq!(operation.level(), mutation.level(), "{line}");
+        assert_eq!(operation.kind(), mutation.kind(), "{line}");
+        assert_eq!(Proposal::decode(logged).unwrap(), proposal);
+    }
 }
 
 #[test]

@@ -94,7 +94,7 @@ fn an_evicted_client_is_detached_only_if_a_power_loss_stalls_the_rebuild() {
         };
         run(&mut state, Operation::RegisterDisk(rebooted));
     }
-    let planned = |state: &State| detached(state, true, true).remove(0).operation();
+    let planned = |state: &State| detached(state, true, true).remove(0).action().operation();
     let (volume, client) = (VOLUME, CLIENT);
     assert_eq!(planned(&state), Operation::DetachClient { volume, client });
     assert!(detached(&state, false, true).is_empty());
