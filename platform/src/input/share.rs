@@ -1,18 +1,13 @@
 //! An amount of space: a size such as `50Gi`, or a percentage of another size such as `200%`.
 
-use super::size::Convention;
+use ashlar_proto::unstable::size::Space;
 
 /// The bytes that `text` means, where 100% is `whole`.
 ///
 /// # Errors
 /// If it is neither a size nor a whole percentage.
 pub fn bytes_of(text: &str, whole: u64) -> Result<u64, String> {
-    let Some(percent) = text.strip_suffix('%') else {
-        return Ok(Convention::Kubernetes.size(text)?.bytes);
-    };
-    let percent: u32 = (percent.trim().parse())
-        .map_err(|_| format!("invalid percentage {text:?}; use a whole number such as 200%"))?;
-    Ok(u64::try_from(u128::from(whole) * u128::from(percent) / 100).unwrap_or(u64::MAX))
+    Ok(Space::parse(text)?.bytes_of(whole))
 }
 
 #[cfg(test)]

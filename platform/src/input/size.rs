@@ -3,13 +3,12 @@
 //! `Ki` to `Ei`, with or without `B`, are binary. `KB` to `EB` are decimal. A bare letter depends
 //! on the [`Convention`].
 
+use ashlar_proto::unstable::size::Size;
+
 use crate::terminal::warn;
 
-/// Unit letters, in ascending order.
-const PREFIXES: &str = "kmgtpe";
 /// A smaller number without a unit was probably meant in MiB or GiB.
 const BARE_BYTES_MIN: u64 = 1 << 20;
-const EXAMPLE: &str = "use a size such as 10GiB or 512MiB";
 
 /// The meaning of a unit that is a single letter, such as `100M`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,14 +35,16 @@ impl Convention {
     /// If the number or unit is invalid, or the size exceeds `u64`.
     pub fn size(self, text: &str) -> Result<Parsed, String> {
         let text = text.trim();
-        let unit = text.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
-        let (number, unit) = (&text[..text.len() - unit.len()], unit.trim());
-        if number.is_empty() {
-            return Err(format!("invalid size {text:?}; {EXAMPLE}"));
-        }
-        let factor = self.factor(unit);
-        let factor = factor.ok_or_else(|| format!("unknown unit {unit:?}; {EXAMPLE}"))?;
-        let bytes = scale(number, factor)?;
+        let size = match self {
+            Self::Binary => Size::binary(text),
+            Self::Kubernetes => Size::kubernetes(text),
+        };
+        let Size {
+            bytes,
+            number,
+            unit,
+            factor,
+        } = size?;
         let warning = match unit {
             _ if bytes == 0 => None,
             "" if bytes < BARE_BYTES_MIN => Some(format!(
@@ -76,39 +77,6 @@ impl Convention {
         }
         self.size(size.unwrap_or(text))
     }
-
-    fn factor(self, unit: &str) -> Option<u64> {
-        // In Kubernetes, `m` is a thousandth.
-        if self == Self::Kubernetes && unit == "m" {
-            return None;
-        }
-        let unit = unit.to_ascii_lowercase();
-        if unit.is_empty() || unit == "b" {
-            return Some(1);
-        }
-        let (prefix, suffix) = unit.split_at_checked(1)?;
-        let base: u64 = match (suffix, self) {
-            ("i" | "ib", _) | ("", Self::Binary) => 1024,
-            ("b", _) | ("", Self::Kubernetes) => 1000,
-            _ => return None,
-        };
-        Some(base.pow(PREFIXES.find(prefix)? as u32 + 1))
-    }
-}
-
-fn scale(number: &str, factor: u64) -> Result<u64, String> {
-    let too_large = || "the size is too large".to_owned();
-    if let Ok(whole) = number.parse::<u64>() {
-        return whole.checked_mul(factor).ok_or_else(too_large);
-    }
-    let fraction: f64 = number
-        .parse()
-        .map_err(|_| format!("invalid number {number:?}; {EXAMPLE}"))?;
-    let bytes = fraction * factor as f64;
-    if bytes >= u64::MAX as f64 {
-        return Err(too_large());
-    }
-    Ok(bytes.round() as u64)
 }
 
 /// Parses a size in the [`Convention::Binary`], without warnings.

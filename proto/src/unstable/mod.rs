@@ -1,5 +1,6 @@
 //! Items for the other crates of this workspace. They may change in any release.
 
+pub mod size;
 pub mod upgrade;
 
 /// `ashlar.control.v1`: the generated code of services and messages that may still grow.
