@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use ashlar_platform::random::request_id;
 use ashlar_proto::ids::{ClientId, SnapshotId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::settings::{self, RESTORED_FROM};
 use nbd_client::block_io::{BlockHost, BlockIo};
 use nbd_client::client::{Ended, Endpoint, OpenSpec};
 
@@ -26,9 +27,6 @@ const UNFINISHED: &str =
     "the volume is unusable until the same command completes; `ashlar volume delete` removes it";
 
 const SELECT_BY_ID: &str = "run `ashlar backup list`, and select a backup by its id";
-
-/// Label of a restored volume. Its value is the backup id.
-const LABEL: &str = "ashlar.io/restored-from";
 
 /// Labels that tie the original volume to its claim, and are not restored.
 const CLAIM_LABELS: [&str; 4] = [
@@ -312,8 +310,8 @@ async fn create_volume(
             ),
         ));
     }
-    let mut labels = labels(&manifest.origin.labels, &new.labels);
-    labels.insert(LABEL.to_owned(), manifest.backup_id.to_string());
+    let mut labels = labels(&manifest.origin.labels, &new.labels)?;
+    labels.insert(RESTORED_FROM.to_owned(), manifest.backup_id.to_string());
     let pool = pool(new, cluster, manifest).await?;
     let volume = create_restoring(cluster, new, size_bytes, pool, labels).await?;
     if !is_restoring(&volume) {
@@ -329,12 +327,19 @@ async fn create_volume(
     Ok(volume)
 }
 
-/// The labels of the new volume.
-fn labels(old: &BTreeMap<String, String>, wanted: &[(String, String)]) -> HashMap<String, String> {
+/// The labels of the new volume. The leader cannot tell the `wanted` ones from those of the backup,
+/// whose settings may be invalid, so they are checked here.
+fn labels(
+    old: &BTreeMap<String, String>,
+    wanted: &[(String, String)],
+) -> Result<HashMap<String, String>> {
+    settings::check(wanted.iter().map(|(label, value)| (label, value))).map_err(|error| {
+        Failure::new(Kind::Usage, format!("cannot restore the backup: {error}"))
+    })?;
     let mut labels: HashMap<_, _> = old.clone().into_iter().collect();
     labels.retain(|name, _| !CLAIM_LABELS.contains(&name.as_str()));
     labels.extend(wanted.iter().cloned());
-    labels
+    Ok(labels)
 }
 
 async fn pool(new: &NewVolume, cluster: &Cluster, manifest: &Manifest) -> Result<String> {
@@ -379,6 +384,15 @@ mod tests {
         let wanted = [("team", "b"), ("copy", "yes")].map(pair);
         let expected = kept.map(pair).into_iter().chain(wanted.clone());
         let expected: HashMap<_, _> = expected.collect();
-        assert_eq!(labels(&old, &wanted), expected);
+        assert_eq!(labels(&old, &wanted).ok(), Some(expected));
+    }
+
+    #[test]
+    fn an_invalid_setting_is_restored_but_cannot_be_requested() {
+        let invalid = [(settings::WEIGHT.label.to_owned(), "high".to_owned())];
+        let restored = labels(&invalid.clone().into(), &[]);
+        assert_eq!(restored.ok(), Some(invalid.clone().into()));
+        let requested = labels(&BTreeMap::new(), &invalid);
+        assert!(requested.is_err_and(|error| error.message.contains("1 to 1000")));
     }
 }

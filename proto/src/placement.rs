@@ -5,6 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::rpc::metadata as pb;
+use crate::unstable::settings::PLACEMENT;
 
 /// See the module.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
@@ -36,7 +37,7 @@ impl Placement {
 
     /// What a volume's [`Self::LABEL`] says.
     pub fn of_label(value: Option<&String>) -> Self {
-        value.and_then(|v| Self::parse(v)).unwrap_or_default()
+        PLACEMENT.of_value(value)
     }
 
     /// The label of a volume, if it is to have one.

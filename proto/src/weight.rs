@@ -6,6 +6,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use crate::rpc::metadata::Volume;
+use crate::unstable::settings::WEIGHT;
 
 /// A weight from 1 to 1000.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -42,12 +43,12 @@ impl Weight {
 
     /// The weight of a volume with this value of [`Self::LABEL`].
     pub fn of_label(value: Option<&String>) -> Self {
-        value.and_then(|v| v.parse().ok()).unwrap_or(Self::DEFAULT)
+        WEIGHT.of_value(value)
     }
 
     /// Whether a volume has this weight.
     pub fn is_in(self, volume: &Volume) -> bool {
-        self == Self::of_label(volume.labels.get(Self::LABEL))
+        self == WEIGHT.of(&volume.labels)
     }
 
     /// The label that gives a volume this weight.

@@ -10,11 +10,12 @@ use std::collections::{BTreeMap, HashMap};
 use ashlar_platform::os::random::request_id;
 use ashlar_proto::ids::{SnapshotGroupId, SnapshotId};
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::settings::FREEZE;
 use prost_types::Timestamp;
 
 use crate::clients::metadata::Metadata;
 use crate::error::{Error, Result};
-use crate::params::storage_class::{FREEZE_KEY, NAME_LABEL, freeze_label};
+use crate::params::storage_class::{FREEZE_KEY, NAME_LABEL};
 use crate::params::{validate, volume_id};
 use crate::rpc;
 
@@ -49,7 +50,8 @@ pub fn labels(csi_name: &str, map: &HashMap<String, String>) -> Result<HashMap<S
     for (key, value) in map.iter().collect::<BTreeMap<_, _>>() {
         let field = || format!("parameters[{key}]");
         if key == FREEZE_KEY {
-            labels.extend(freeze_label(value).map_err(|why| Error::invalid(field(), why))?);
+            let refusal = |_| Error::invalid(field(), format!("accepted: {}", FREEZE.accepted));
+            labels.extend(FREEZE.label_for(value).map_err(refusal)?);
             continue;
         }
         if !METADATA_KEYS.contains(&key.as_str()) {

@@ -11,6 +11,7 @@ use ashlar_platform::input::size::Convention;
 use ashlar_proto::limits::{BURST_SECONDS_MAX, Limits};
 use ashlar_proto::placement::Placement;
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::settings;
 use ashlar_proto::weight::Weight;
 
 use crate::error::{Error, Result};
@@ -91,7 +92,9 @@ impl Attributes {
             REPLICAS => self.replicas = Some(count(REPLICAS_MAX)?),
             MIN_REPLICAS => self.min_replicas = Some(count(REPLICAS_MAX)?),
             PLACEMENT => {
-                let placement = Placement::parse(value).ok_or_else(|| bad("spread, local"))?;
+                let placement = settings::PLACEMENT
+                    .parse(value)
+                    .map_err(|e| bad(e.accepted))?;
                 self.placement = Some(placement);
             }
             READ_IOPS => self.read_iops = Some(limit(digits, NUMBER)?),
@@ -99,7 +102,9 @@ impl Attributes {
             READ_BANDWIDTH => self.read_bandwidth = Some(limit(quantity, BYTES)?),
             WRITE_BANDWIDTH => self.write_bandwidth = Some(limit(quantity, BYTES)?),
             BURST_SECONDS => self.burst_seconds = Some(count(BURST_SECONDS_MAX)?),
-            WEIGHT => self.weight = Weight::new(count(Weight::MAX.get())?),
+            WEIGHT => {
+                self.weight = Some(settings::WEIGHT.parse(value).map_err(|e| bad(e.accepted))?)
+            }
             _ => return Ok(false),
         }
         Ok(true)
@@ -176,7 +181,7 @@ impl Attributes {
             wanted.is_none_or(|w| w == known)
         }
         let known = volume.limits.as_ref().map(Limits::from).unwrap_or_default();
-        let placement = Placement::of_label(volume.labels.get(Placement::LABEL));
+        let placement = settings::PLACEMENT.of(&volume.labels);
         same(self.replicas, volume.replicas)
             && same(self.min_replicas, volume.min_replicas)
             && same(self.placement, placement)

@@ -9,6 +9,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 
+use ashlar_proto::unstable::settings::{self, Setting};
+
 use crate::error::{Error, Result};
 use crate::params::attributes_class::{self, Attributes};
 use crate::params::validate::is_domain_name;
@@ -184,20 +186,6 @@ pub struct Parameters {
     pub origin: BTreeMap<String, String>,
 }
 
-/// The label for a value of the parameter `freeze`. The default needs none.
-pub(crate) fn freeze_label(
-    value: &str,
-) -> std::result::Result<Option<(String, String)>, &'static str> {
-    match value {
-        "true" => Ok(None),
-        "false" => Ok(Some((
-            ashlar_proto::labels::FREEZE.to_owned(),
-            value.to_owned(),
-        ))),
-        _ => Err("accepted: true, false"),
-    }
-}
-
 impl Parameters {
     /// Reads a StorageClass' parameters.
     pub fn parse(map: &HashMap<String, String>) -> Result<Self> {
@@ -281,30 +269,9 @@ impl Parameters {
                 }
                 self.share_secret = Some(value.to_owned());
             }
-            FREEZE_KEY => {
-                let label =
-                    freeze_label(value).map_err(|_| bad(FREEZE_KEY, value, "true, false"))?;
-                self.origin.extend(label);
-            }
-            SNAPSHOT_SPACE_LIMIT => {
-                if ashlar_platform::input::share::bytes_of(value, 0).is_err() {
-                    return Err(bad(
-                        key,
-                        value,
-                        "a size such as 50Gi, or a percentage such as 200%",
-                    ));
-                }
-                let label = ashlar_proto::labels::SNAPSHOT_SPACE_LIMIT;
-                self.origin.insert(label.to_owned(), value.to_owned());
-            }
-            CROSS_ZONE_READS => match value {
-                "true" => {
-                    let label = ashlar_proto::labels::CROSS_ZONE_READS;
-                    self.origin.insert(label.to_owned(), value.to_owned());
-                }
-                "false" => {}
-                _ => return Err(bad(key, value, "true, false")),
-            },
+            FREEZE_KEY => self.store(&settings::FREEZE, key, value)?,
+            SNAPSHOT_SPACE_LIMIT => self.store(&settings::SNAPSHOT_SPACE_LIMIT, key, value)?,
+            CROSS_ZONE_READS => self.store(&settings::CROSS_ZONE_READS, key, value)?,
             // Keys come in order: the claim's names are there.
             TAGS => match labels::parse(value, &self.origin) {
                 Some(tags) => self.origin.extend(tags),
@@ -329,6 +296,19 @@ impl Parameters {
                 ));
             }
         }
+        Ok(())
+    }
+
+    /// Stores a parameter as the label of its setting.
+    fn store<T: Copy + PartialEq>(
+        &mut self,
+        setting: &Setting<T>,
+        key: &str,
+        value: &str,
+    ) -> Result<()> {
+        let label = setting.label_for(value);
+        self.origin
+            .extend(label.map_err(|error| bad(key, value, error.accepted))?);
         Ok(())
     }
 

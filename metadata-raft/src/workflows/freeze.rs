@@ -6,7 +6,8 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use ashlar_proto::labels::{FREEZE, FROZEN};
+use ashlar_proto::labels::FROZEN;
+use ashlar_proto::unstable::settings::FREEZE;
 use tonic::Status;
 
 use crate::context::Context;
@@ -65,7 +66,7 @@ fn mounted(cx: &Context, reserve: &ReserveSnapshots) -> Vec<(ashlar_proto::ids::
     if state.existing_snapshots(reserve).is_some() {
         return Vec::new();
     }
-    let opts_out = |labels: &Labels| labels.get(FREEZE).is_some_and(|value| value == "false");
+    let opts_out = |labels: &Labels| !FREEZE.of(labels);
     let snapshots = reserve.snapshots.iter().filter(|s| !opts_out(&s.labels));
     let volumes = snapshots.filter_map(|snapshot| state.volume(snapshot.volume));
     let volumes = volumes.filter(|v| !opts_out(&v.labels) && v.holder.is_some() && !v.is_in_care());

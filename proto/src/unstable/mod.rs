@@ -1,5 +1,6 @@
 //! Items for the other crates of this workspace. They may change in any release.
 
+pub mod settings;
 pub mod size;
 pub mod upgrade;
 

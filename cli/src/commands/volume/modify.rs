@@ -8,6 +8,7 @@ use ashlar_platform::os::random::request_id;
 use ashlar_proto::limits::Limits;
 use ashlar_proto::placement::Placement;
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::settings::{PLACEMENT, WEIGHT};
 use ashlar_proto::weight::Weight;
 use clap::Args;
 use serde::Serialize;
@@ -210,8 +211,8 @@ pub async fn set(args: &SetArgs, context: &mut Context) -> Result<()> {
         volume.name,
         volume.replicas,
         volume.min_replicas,
-        Placement::of_label(volume.labels.get(Placement::LABEL)).name(),
-        Weight::of_label(volume.labels.get(Weight::LABEL)),
+        PLACEMENT.of(&volume.labels).name(),
+        WEIGHT.of(&volume.labels),
         LimitsView::text(LimitsView::of(&volume).as_ref())
     );
     context.output.done(&VolumeView::new(&volume), &sentence)

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use ashlar_proto::rpc::metadata as pb;
-use ashlar_proto::weight::Weight;
+use ashlar_proto::unstable::settings::{self, WEIGHT};
 use serde::Serialize;
 
 use super::clone::{self, FlattenView, ParentView};
@@ -134,7 +134,7 @@ impl VolumeView {
             health_reason: reason.filter(|reason| !reason.is_empty()),
             replicas: volume.replicas,
             min_replicas: volume.min_replicas,
-            weight: Weight::of_label(volume.labels.get(Weight::LABEL)).get(),
+            weight: WEIGHT.of(&volume.labels).get(),
             limits: modify::LimitsView::of(volume),
             groups: volume.groups.len(),
             replicas_in_sync: in_sync,
@@ -267,6 +267,9 @@ pub async fn list(
 /// Runs `volume show`.
 pub async fn show(name: &str, context: &mut Context) -> Result<()> {
     let volume = context.metadata.judged_volume(name).await?;
+    for error in settings::errors(&volume.labels) {
+        ashlar_platform::terminal::warn(&format!("ignored {error}"));
+    }
     let disks: BTreeMap<Vec<u8>, pb::Disk> = context
         .metadata
         .disks()

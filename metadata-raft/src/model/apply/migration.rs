@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use ashlar_proto::ids::{DiskId, NodeId, PoolId, VolumeId};
 use ashlar_proto::placement::Placement;
+use ashlar_proto::unstable::settings::PLACEMENT;
 
 use crate::model::command::{Answer, Response};
 use crate::model::refusal::Refusal;
@@ -27,7 +28,7 @@ impl Volume {
 
     /// Whether each group is to have a replica on the node that uses it.
     pub fn wants_local(&self) -> bool {
-        Placement::of_label(self.labels.get(Placement::LABEL)) == Placement::Local
+        PLACEMENT.of(&self.labels) == Placement::Local
     }
 
     /// Says where its replicas are to be from now on.

@@ -6,6 +6,7 @@ use std::time::Instant;
 use ashlar_platform::level;
 use ashlar_proto::ids::{ClientId, DiskId, NodeId, ReplicaState, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::settings::WEIGHT;
 use ashlar_proto::weight::Weight;
 
 use super::nodes::{check_level, claim_node, storage_daemon_of};
@@ -219,7 +220,7 @@ fn is_awaited(view: &View<'_>, disk: DiskId) -> bool {
 fn weights(state: &State, status: &pb::DiskStatus) -> pb::DiskWeights {
     let volumes = status.volumes.iter().filter_map(|id| {
         let volume = state.volume(VolumeId::from_slice(id)?)?;
-        let weight = Weight::of_label(volume.labels.get(Weight::LABEL));
+        let weight = WEIGHT.of(&volume.labels);
         (weight != Weight::DEFAULT).then(|| pb::VolumeWeight {
             volume_id: id.clone(),
             weight: weight.get(),

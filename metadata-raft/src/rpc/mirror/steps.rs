@@ -18,6 +18,7 @@ use crate::model::{
     State,
 };
 use crate::rpc::convert::{id, labels, limits, request_key, volume_id};
+use crate::rpc::volume::settings::warn_of_copied;
 
 /// Label of the snapshots of points. Its value is the mirror's name.
 const LABEL: &str = "ashlar.io/mirror";
@@ -90,6 +91,7 @@ pub async fn adopt(cx: &impl Leader, request: pb::AdoptMirrorRequest) -> Result<
         if cx.state().volume(id).is_some() {
             continue;
         }
+        warn_of_copied(&volume.name, &volume.labels);
         let mut pool = volume.pool;
         let pools = cx.state().pools().count();
         if pools == 1 {
@@ -184,12 +186,13 @@ async fn follow(
     for volume in volumes {
         let id = volume_id(&volume.volume_id)?;
         let peer = Attributes {
-            labels: labels(volume.labels),
+            labels: labels(volume.labels.clone()),
             limits: limits(volume.limits.as_ref()),
         };
         if !has_succession(cx) || cx.state().mirrors().followed(id) == Some(&peer) {
             continue;
         }
+        warn_of_copied(&id.to_string(), &volume.labels);
         match cx
             .propose(
                 RequestKey(cx.new_id()),

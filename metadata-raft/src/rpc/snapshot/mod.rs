@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use ashlar_proto::ids::{ClientId, Epoch, SnapshotGroupId, SnapshotId, SnapshotNumber, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::settings;
 use tonic::Status;
 
 use super::convert::{self, snapshot_id, volume_id};
@@ -20,6 +21,7 @@ use crate::model::{
     Answer, Command, NewSnapshot, Operation, ReserveSnapshots, Snapshot, SnapshotGroup,
     SnapshotState, State, validate, view,
 };
+use crate::rpc::volume::settings::invalid;
 use crate::workflows::freeze::freeze;
 use crate::workflows::snapshot::take_snapshots;
 
@@ -257,6 +259,11 @@ fn message(state: &State, view: &View<'_>, snapshot: &Snapshot) -> pb::Snapshot 
 
 fn reservation(request: pb::CreateSnapshotsRequest) -> Result<ReserveSnapshots, Status> {
     let snapshots = request.items.into_iter().map(|item| {
+        // The other settings mean nothing on a snapshot.
+        let mut errors = settings::errors(&item.labels).into_iter();
+        if let Some(error) = errors.find(|error| error.setting == settings::FREEZE.label) {
+            return Err(invalid(error));
+        }
         Ok(NewSnapshot {
             id: SnapshotId::generate(),
             name: item.name,

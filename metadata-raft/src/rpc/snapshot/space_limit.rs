@@ -1,8 +1,9 @@
 //! The limit on the space that a volume's snapshots retain (docs/internals/snapshots.md, S13).
 
-use ashlar_platform::input::{share, size};
+use ashlar_platform::input::size;
 use ashlar_proto::access::BACKUP_SNAPSHOT_LABEL;
-use ashlar_proto::labels::{SNAPSHOT_SPACE_LIMIT, UNDO};
+use ashlar_proto::labels::UNDO;
+use ashlar_proto::unstable::settings::SNAPSHOT_SPACE_LIMIT;
 use tonic::Status;
 
 use crate::leader::liveness::View;
@@ -23,15 +24,10 @@ pub(super) fn check(view: &View<'_>, reserve: &ReserveSnapshots) -> Result<(), S
 }
 
 fn check_volume(view: &View<'_>, volume: &Volume) -> Result<(), Status> {
-    let Some(text) = volume.labels.get(SNAPSHOT_SPACE_LIMIT) else {
+    let Some(limit) = SNAPSHOT_SPACE_LIMIT.of(&volume.labels) else {
         return Ok(());
     };
-    let name = &volume.name;
-    let limit = share::bytes_of(text, volume.size_bytes).map_err(|why| {
-        Status::failed_precondition(format!(
-            "label {SNAPSHOT_SPACE_LIMIT} of volume {name}: {why}"
-        ))
-    })?;
+    let (name, limit) = (&volume.name, limit.bytes_of(volume.size_bytes));
     if view.awaits_reports() {
         return Err(Status::unavailable(
             "the new leader has yet to hear how much space the volume uses; try again",
@@ -46,8 +42,9 @@ fn check_volume(view: &View<'_>, volume: &Volume) -> Result<(), Status> {
     }
     Err(Status::resource_exhausted(format!(
         "volume {name} and its snapshots use {} per replica, which a new snapshot would retain, \
-         but the limit is {}; delete snapshots, or raise the label {SNAPSHOT_SPACE_LIMIT}",
+         but the limit is {}; delete snapshots, or raise the label {}",
         size::format(used),
-        size::format(limit)
+        size::format(limit),
+        SNAPSHOT_SPACE_LIMIT.label
     )))
 }

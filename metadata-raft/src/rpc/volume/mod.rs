@@ -14,6 +14,7 @@ pub(crate) mod publications;
 mod replan;
 pub(crate) mod replicas;
 pub(crate) mod scrubs;
+pub(crate) mod settings;
 pub(crate) mod sharing;
 pub(crate) mod watch;
 

@@ -1,13 +1,11 @@
 //! RPCs that change a volume's QoS limits, weight, placement, replica count and labels.
 
-use std::collections::HashMap;
-
 use ashlar_proto::ids::Epoch;
 use ashlar_proto::rpc::metadata as pb;
-use ashlar_proto::weight::Weight;
-use tonic::Status;
+use ashlar_proto::unstable::settings::{self, WEIGHT};
 
 use super::replan::{Plan, commit_planned};
+use super::settings::invalid;
 use super::{find_volume, propose_volume, remembered_volume};
 use crate::consensus::fault::Fault;
 use crate::context::Context;
@@ -35,6 +33,9 @@ pub(crate) async fn modify_volume(
     let min_replicas = count("min_replicas", request.min_replicas)?;
     if let Some(replicas) = replicas {
         validate::replica_counts(replicas, min_replicas.unwrap_or(1))?;
+    }
+    if let Some(weight) = request.weight {
+        WEIGHT.parse(&weight.to_string()).map_err(invalid)?;
     }
     let changes = Changes {
         placement: convert::placement(request.placement)?,
@@ -101,7 +102,6 @@ pub(crate) async fn set_volume_labels(
     request: pb::SetVolumeLabelsRequest,
 ) -> Result<pb::Volume, Fault> {
     let key = convert::request_key(&request.request_id)?;
-    check_weight(&request.set)?;
     let change = LabelVolume {
         volume: volume_id(&request.volume_id)?,
         remove: request.remove.into_iter().collect(),
@@ -109,16 +109,6 @@ pub(crate) async fn set_volume_labels(
     };
     // Validate before the labels enter the log.
     change.check()?;
+    settings::check(&change.set).map_err(invalid)?;
     propose_volume(cx, key, Operation::LabelVolume(change)).await
-}
-
-/// Rejects a malformed weight. The state machine cannot, because older members accept any label.
-pub(super) fn check_weight(labels: &HashMap<String, String>) -> Result<(), Status> {
-    match labels.get(Weight::LABEL).map(|text| text.parse::<Weight>()) {
-        Some(Err(why)) => Err(Status::invalid_argument(format!(
-            "label {}: {why}",
-            Weight::LABEL
-        ))),
-        Some(Ok(_)) | None => Ok(()),
-    }
 }

@@ -27,7 +27,7 @@ pub(crate) async fn create_volume(
 ) -> Result<pb::Volume, Fault> {
     let key = convert::request_key(&request.request_id)?;
     check_class_schedules(cx, &request.labels)?;
-    super::modify::check_weight(&request.labels)?;
+    super::settings::check_new(cx, &request).await?;
     if let Some(source) = request.source.clone() {
         if request.restore {
             return Err(Status::invalid_argument(

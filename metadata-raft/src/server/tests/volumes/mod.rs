@@ -9,6 +9,7 @@ pub(super) mod offline_rebuild;
 pub(super) mod publications;
 pub(super) mod rebuild;
 pub(super) mod schedules;
+pub(super) mod settings;
 pub(super) mod snapshots;
 pub(super) mod watches;
 

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use ashlar_proto::labels::CROSS_ZONE_READS;
+use ashlar_proto::unstable::settings::CROSS_ZONE_READS;
 use ashlar_proto::volume::VolumeView;
 
 /// The view of a client in `zone`. Reads never spill over into a known other zone, so a volume that
@@ -13,7 +13,7 @@ pub(super) fn seen_from(
     labels: &HashMap<String, String>,
 ) -> VolumeView {
     zone.clone_into(&mut view.zone);
-    if labels.get(CROSS_ZONE_READS).is_some_and(|v| v == "true") {
+    if CROSS_ZONE_READS.of(labels) {
         let others = view.disks.values_mut().filter(|disk| disk.zone != zone);
         others.for_each(|disk| disk.zone.clear());
     }
@@ -31,7 +31,7 @@ mod tests {
         let volume = pb::Volume {
             volume_id: vec![1; 16],
             groups: vec![Default::default()],
-            labels: [(CROSS_ZONE_READS.to_owned(), label.to_owned())].into(),
+            labels: [(CROSS_ZONE_READS.label.to_owned(), label.to_owned())].into(),
             ..Default::default()
         };
         let disks = [(1, "a"), (2, "b")].map(|(id, zone)| pb::DiskEndpoint {
