@@ -4,7 +4,7 @@
 //! `GOLDEN_RELEASE=v0.1` (`-- --ignored make_the`): a snapshot, and log entries after it.
 //!
 //! `metadata-history.zst` is the killed member 1 of a cluster that ran a release's binaries, and the
-//! file `backup`, which release 0.3.0 made of that cluster with `ashlar metadata backup`. It is
+//! file `backup`, which `ashlar metadata backup` made of that cluster (for 0.2, that of 0.3.0). It is
 //! replayed without a server, which would connect to the stored addresses and run the schedules.
 
 use std::fs;
@@ -16,7 +16,7 @@ use openraft::{EntryPayload, RaftLogReader as _};
 
 use super::*;
 use crate::backup;
-use crate::model::{apply, check_state};
+use crate::model::{Mutation, Proposal, State, ZoneSpread, check_state};
 use crate::raft::state_machine::StateMachine;
 use crate::server::data_directory;
 
@@ -107,8 +107,9 @@ async fn members_of_every_release_start_again() {
 }
 
 /// Applies a release's log to its snapshot. The state must pass through the very bytes of the
-/// backup. Returns the names of the commands from level 4 on that led there.
-async fn replay(release: &str, level: u32) -> Vec<String> {
+/// backup. Returns the snapshot's state, and the names of the commands from level `since` on that
+/// led there.
+async fn replay(release: &str, since: u32, level: u32) -> (State, Vec<String>) {
     let mut cluster = Cluster::new(1, Tuning::default());
     let options = cluster.options(1);
     unpack(
@@ -123,7 +124,8 @@ async fn replay(release: &str, level: u32) -> Vec<String> {
     assert!(directory.record.recovery.is_none());
     let mut machine = StateMachine::open(directory.snapshots).unwrap();
     let (applied, _) = machine.applied_state().await.unwrap();
-    let mut state = machine.shared().state().clone();
+    let snapshot = machine.shared().state().clone();
+    let mut state = snapshot.clone();
     assert_eq!(state.level().0, level);
 
     let entries = directory
@@ -134,11 +136,15 @@ async fn replay(release: &str, level: u32) -> Vec<String> {
         let EntryPayload::Normal(command) = entry.payload else {
             continue;
         };
-        if apply(&mut state, &command).is_err() || is_reached {
+        let proposal = Proposal::decode(command).unwrap();
+        if proposal.apply(&mut state).is_err() || is_reached {
             continue;
         }
-        if command.operation.level() >= 4 {
-            let text = format!("{:?}", command.operation);
+        if proposal.mutation.level() >= since {
+            let text = match &proposal.mutation {
+                Mutation::Released(operation) => format!("{operation:?}"),
+                Mutation::Action(action) => format!("{action:?}"),
+            };
             names.insert(text.split(['(', ' ']).next().unwrap().to_owned());
         }
         // Comparing the volumes first saves most of the encoding.
@@ -147,13 +153,13 @@ async fn replay(release: &str, level: u32) -> Vec<String> {
     }
     assert!(is_reached, "the log of {release} leads to another state");
     check_state(&state).unwrap();
-    names.into_iter().collect()
+    (snapshot, names.into_iter().collect())
 }
 
 #[tokio::test]
 async fn the_log_of_level_4_leads_to_the_released_state() {
     let commands = ["ChangeMirror", "MoveGroups", "ReservePoint", "TrashVolume"];
-    assert_eq!(replay("v0.2", 4).await, commands);
+    assert_eq!(replay("v0.2", 4, 4).await.1, commands);
 }
 
 #[tokio::test]
@@ -174,7 +180,26 @@ async fn the_log_of_level_5_leads_to_the_released_state() {
         "SplitVolume",
         "TrashVolume",
     ];
-    assert_eq!(replay("v0.3", 5).await, commands);
+    assert_eq!(replay("v0.3", 4, 5).await.1, commands);
+}
+
+#[tokio::test]
+async fn the_log_of_level_8_leads_to_the_released_state() {
+    let actions = [
+        "CutParent",
+        "Detach",
+        "EndMoves",
+        "MigrateFamily",
+        "RecordEvents",
+        "SpreadZones",
+    ];
+    let (snapshot, names) = replay("v0.4", 6, 8).await;
+    assert_eq!(names, actions);
+    let pool = snapshot.pool_by_name("main").unwrap().id;
+    assert_eq!(snapshot.zone_spread(pool), ZoneSpread::Off);
+    let events = snapshot.events().iter();
+    let events: BTreeSet<_> = events.map(|e| e.last.topic.name.as_str()).collect();
+    assert!(events.contains("ClientDetached") && events.contains("CloneFlattened"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
