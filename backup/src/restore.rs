@@ -329,13 +329,12 @@ async fn create_volume(
 
 /// The labels of the new volume. The leader cannot tell the `wanted` ones from those of the backup,
 /// whose settings may be invalid, so they are checked here.
-fn labels(
+pub(crate) fn labels(
     old: &BTreeMap<String, String>,
     wanted: &[(String, String)],
 ) -> Result<HashMap<String, String>> {
-    settings::check(wanted.iter().map(|(label, value)| (label, value))).map_err(|error| {
-        Failure::new(Kind::Usage, format!("cannot restore the backup: {error}"))
-    })?;
+    settings::check(wanted.iter().map(|(label, value)| (label, value)))
+        .map_err(|error| Failure::new(Kind::Usage, format!("cannot create the volume: {error}")))?;
     let mut labels: HashMap<_, _> = old.clone().into_iter().collect();
     labels.retain(|name, _| !CLAIM_LABELS.contains(&name.as_str()));
     labels.extend(wanted.iter().cloned());

@@ -1,5 +1,7 @@
 //! Import of an image into a new volume.
 
+use std::collections::BTreeMap;
+
 use ashlar_proto::rpc::metadata as pb;
 use nbd_client::block_io::BlockIo;
 use uuid::Uuid;
@@ -11,7 +13,7 @@ use crate::failure::{Failure, FailureKind as Kind, Result};
 use crate::job::restore::Target;
 use crate::repository::manifest::BLOCK_BYTES;
 use crate::repository::segments::SegmentSet;
-use crate::restore::{NewVolume, create_restoring, fill};
+use crate::restore::{NewVolume, create_restoring, fill, labels};
 use crate::{Cluster, Progress};
 
 /// Its value is unique, so that no import continues in the volume of another.
@@ -101,8 +103,8 @@ fn volume_size(new: &NewVolume, needed: u64) -> Result<u64> {
 }
 
 async fn create(cluster: &Cluster, new: &NewVolume, size_bytes: u64) -> Result<pb::Volume> {
-    let unique = (LABEL.to_owned(), Uuid::now_v7().to_string());
-    let labels = new.labels.iter().cloned().chain([unique]).collect();
+    let mut labels = labels(&BTreeMap::new(), &new.labels)?;
+    labels.insert(LABEL.to_owned(), Uuid::now_v7().to_string());
     let pool = new.pool.clone().unwrap_or_default();
     create_restoring(cluster, new, size_bytes, pool, labels).await
 }
