@@ -2,4 +2,5 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 pub mod disk;
+pub mod disk_server;
 pub mod metadata;

@@ -8,7 +8,7 @@ use ashlar_proto::ids::{ClientId, ClusterId, VolumeId};
 use super::attachment::record::{Kind, Record, Records};
 use super::attachment::table::{Attachment, Attachments, State};
 use crate::client::{Ended, Endpoint, Host, HostConfig, HostThreads, OpenSpec, Phase};
-use crate::fakes::disk::FakeDisk;
+use crate::fakes::disk_server::DiskServer;
 use crate::fakes::metadata::FakeMetadata;
 
 /// Where nobody listens.
@@ -75,7 +75,7 @@ pub(super) struct Served {
     pub attachments: Attachments,
     pub attachment: Attachment,
     pub metadata: FakeMetadata,
-    _disks: Vec<FakeDisk>,
+    _disks: Vec<DiskServer>,
     _threads: HostThreads,
 }
 
@@ -101,7 +101,7 @@ impl Served {
 /// As [`attached`], and the volume is open.
 pub(super) async fn served(state_dir: &Path) -> Served {
     let cluster = ClusterId::generate();
-    let disks: Vec<FakeDisk> = (0..3).map(|_| FakeDisk::start(cluster)).collect();
+    let disks: Vec<DiskServer> = (0..3).map(|_| DiskServer::start(cluster)).collect();
     let reached = disks.iter().map(|d| (d.id, d.address.to_string()));
     let reached: Vec<_> = reached.collect();
     let metadata = FakeMetadata::start(cluster, "v", 2 << 20, &reached).await;

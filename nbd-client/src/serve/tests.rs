@@ -16,21 +16,21 @@ use crate::client::{
     stats,
 };
 use crate::engine::{ClientError, ClientOp, ClientReply};
-use crate::fakes::disk::FakeDisk;
+use crate::fakes::disk_server::DiskServer;
 use crate::fakes::metadata::FakeMetadata;
 
 const SIZE: u64 = 32 << 20;
 
 struct Cluster {
     directory: tempfile::TempDir,
-    disks: Vec<FakeDisk>,
+    disks: Vec<DiskServer>,
     metadata: FakeMetadata,
 }
 
 impl Cluster {
     async fn start() -> Self {
         let cluster = ClusterId::generate();
-        let disks: Vec<FakeDisk> = (0..3).map(|_| FakeDisk::start(cluster)).collect();
+        let disks: Vec<DiskServer> = (0..3).map(|_| DiskServer::start(cluster)).collect();
         let reached: Vec<_> = disks
             .iter()
             .map(|d| (d.id, d.address.to_string()))
@@ -359,7 +359,7 @@ async fn a_loss_that_a_process_has_found_is_told_by_the_next_one() {
         assert_eq!(hosted.ended().await, Ended::Abandoned);
     };
     end(open(true).await).await;
-    cluster.disks.iter().for_each(FakeDisk::lose_power);
+    cluster.disks.iter().for_each(DiskServer::lose_power);
     let found = open(false).await;
     let done = || Some(Ok(ClientReply::Done));
     assert_eq!(found.ask(ClientOp::Persist).await, done());

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use ashlar_proto::ids::ReplicaState;
 use ashlar_proto::wire::PullState;
 
-use super::fake_disk::{Cell, Place};
 use super::world::{Event, MS, World, trace};
 use crate::engine::tests::Random;
+use crate::fakes::disk::{Cell, Place};
 
 impl World {
     pub fn pull_begin(&mut self, disk: usize, group: u32) {
@@ -116,7 +116,7 @@ impl World {
     pub fn power_loss(&mut self, disk: usize, back_after_ms: u64) {
         trace!(self, "POWER LOSS {disk}");
         let mut random = Random(self.random.next());
-        self.disks[disk].power_loss(&mut random);
+        self.disks[disk].power_loss(|n| random.below(n));
         self.break_connections(disk);
         self.schedule(back_after_ms * MS, Event::Restart { disk });
     }

@@ -1,6 +1,5 @@
-//! The test harness: a deterministic network, fake replicas and metadata, and an oracle.
+//! The test harness: a deterministic network of fake disks, fake metadata, and an oracle.
 
-pub mod fake_disk;
 pub mod faults;
 pub mod metadata;
 pub mod oracle;

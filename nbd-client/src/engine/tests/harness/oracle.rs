@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use super::fake_disk::whole;
 use crate::engine::*;
+use crate::fakes::disk::whole;
 
 /// One operation on one sector.
 #[derive(Clone, Copy, Debug)]

@@ -11,11 +11,11 @@ use ashlar_proto::ids::{
 use ashlar_proto::volume::{DiskEndpoint, ReplicaView, VolumeView};
 use ashlar_proto::wire::{Reply, Request, RequestBody};
 
-use super::fake_disk::{Cell, FakeDisk, Place};
 use super::oracle::Oracle;
 use crate::engine::common::empty_view;
 use crate::engine::tests::Random;
 use crate::engine::*;
+use crate::fakes::disk::{Cell, FakeDisk, Place};
 
 pub const VOLUME: VolumeId = VolumeId([7; 16]);
 pub const MS: u64 = 1_000_000;

@@ -6,9 +6,9 @@ use ashlar_proto::ids::Version;
 use ashlar_proto::scrub::ScrubCheckpoint;
 use ashlar_proto::wire::PullState;
 
-use crate::engine::tests::harness::fake_disk::{FakeDisk, Place};
 use crate::engine::tests::harness::world::World;
 use crate::engine::*;
+use crate::fakes::disk::{FakeDisk, Place};
 
 const DONE: Result<ClientReply, ClientError> = Ok(ClientReply::Done);
 
