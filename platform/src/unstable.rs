@@ -5,3 +5,9 @@ pub use crate::grpc::metadata_client::call_any_service;
 
 /// The feature level of the previous release. The upgrade test compares it with that release.
 pub const PREVIOUS_LEVEL: u32 = 8;
+
+/// The reference semantics of a replica's blocks, for tests.
+#[cfg(feature = "planted-bugs")]
+pub mod blocks {
+    pub use crate::sim::blocks::*;
+}

@@ -23,8 +23,12 @@ pub mod format;
 mod host_file;
 pub mod metrics;
 pub mod readiness;
+#[cfg(any(test, feature = "planted-bugs"))]
+mod reference_store;
 pub mod store;
 pub mod tools;
+#[doc(hidden)]
+pub mod unstable;
 
 // Released paths of modules that have moved.
 #[doc(hidden)]

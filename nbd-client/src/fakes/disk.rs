@@ -1,22 +1,16 @@
-//! An in-memory replica with the semantics of R1, R3, R5, R7: version compare, fence, incarnation,
-//! volatile until flushed.
+//! A disk with one replica, on the reference semantics of blocks. It adds fencing, incarnations,
+//! loss of unflushed writes and fault injection. All snapshots share one layer.
 
 use std::collections::{BTreeMap, VecDeque};
 
+use ashlar_platform::unstable::blocks::{Block, BlockKey as _, Blocks, is_in_group, page};
 use ashlar_proto::descriptor::Parent;
-use ashlar_proto::ids::{BlockRange, DiskId, Epoch, Incarnation, SnapshotNumber, Version};
+use ashlar_proto::ids::{BLOCK_SIZE, DiskId, Epoch, Incarnation, SnapshotNumber, Version};
 use ashlar_proto::wire::*;
 use bytes::Bytes;
 
+/// A chunk and a block in it.
 pub type Place = (u32, u16);
-
-#[derive(Clone, PartialEq, Debug)]
-pub struct Cell {
-    pub version: Version,
-    /// `None`: tombstone.
-    pub data: Option<Bytes>,
-    pub checksum: u32,
-}
 
 pub struct Pull {
     pub groups: u32,
@@ -30,6 +24,7 @@ pub struct Pull {
     pub number: u64,
 }
 
+#[derive(Default)]
 pub struct FakeDisk {
     pub id: DiskId,
     pub alive: bool,
@@ -44,9 +39,9 @@ pub struct FakeDisk {
     pub damaged: bool,
     pub watermark: Version,
     pub rebuild_epoch: Epoch,
-    pub live: BTreeMap<Place, Cell>,
+    pub live: Blocks<Place>,
     /// States since the last flush, the durable one first.
-    unflushed: BTreeMap<Place, Vec<Option<Cell>>>,
+    unflushed: BTreeMap<Place, Vec<Option<Block>>>,
     /// By group.
     pub pull: BTreeMap<u32, Pull>,
     pub last_pull: u32,
@@ -97,56 +92,19 @@ impl FakeDisk {
         Self {
             id: DiskId([number + 1; 16]),
             alive: true,
-            paused_until: 0,
             process: 1,
             incarnation: Incarnation(u64::from(number) * 1000 + 1),
-            fence: Epoch(0),
-            exists: false,
-            suspect: false,
-            damaged: false,
-            watermark: Version::ZERO,
-            rebuild_epoch: Epoch(0),
-            live: BTreeMap::new(),
-            unflushed: BTreeMap::new(),
-            pull: BTreeMap::new(),
-            last_pull: 0,
-            pulls: 0,
-            full: false,
-            no_slot: false,
-            few_trims: false,
-            refused_trim: Version::ZERO,
-            corrupt: None,
-            rotten: None,
-            busy_for_scrubs: false,
-            busy_for_pulls: false,
-            cut_off_from: None,
-            gets_lists: false,
-            busy_for_probes: 0,
-            crowded: false,
-            lists_nothing: false,
-            snapshots_gone: false,
-            verified: 0,
-            restored: 0,
-            requests: 0,
-            reads: 0,
-            flushes: 0,
-            descriptor_epoch: Epoch(0),
-            parent: None,
-            writes: 0,
-            layers: BTreeMap::new(),
+            ..Self::default()
         }
     }
 
-    fn set(&mut self, place: Place, cell: Option<Cell>) {
+    fn set(&mut self, place: Place, block: Option<Block>) {
         let old = self.live.get(&place).cloned();
         self.unflushed
             .entry(place)
             .or_insert_with(|| vec![old])
-            .push(cell.clone());
-        match cell {
-            Some(cell) => self.live.insert(place, cell),
-            None => self.live.remove(&place),
-        };
+            .push(block.clone());
+        self.live.set(place, block);
     }
 
     fn flush(&mut self) {
@@ -172,36 +130,25 @@ impl FakeDisk {
     pub fn power_loss(&mut self, mut below: impl FnMut(u64) -> u64) {
         self.crash();
         for (place, states) in std::mem::take(&mut self.unflushed) {
-            match states[below(states.len() as u64) as usize].clone() {
-                Some(cell) => self.live.insert(place, cell),
-                None => self.live.remove(&place),
-            };
+            let state = &states[below(states.len() as u64) as usize];
+            self.live.set(place, state.clone());
         }
         self.incarnation.0 += 1;
         self.suspect = true;
     }
 
     /// A pulled block arrives.
-    pub fn apply_pulled(&mut self, group: u32, place: Place, cell: Option<Cell>, epoch: Epoch) {
-        let mine = self.live.get(&place).cloned();
-        if mine == cell {
+    pub fn apply_pulled(&mut self, group: u32, place: Place, block: Option<Block>, epoch: Epoch) {
+        if !self.live.accepts_pull(place, block.as_ref(), epoch) {
             return;
         }
-        let newer = mine.as_ref().is_some_and(|m| m.version.epoch >= epoch);
-        if newer
-            && cell
-                .as_ref()
-                .is_none_or(|c| c.version <= mine.as_ref().unwrap().version)
-        {
-            return;
-        }
-        if self.full && mine.is_none() {
+        if self.full && !self.live.contains_key(&place) {
             if let Some(pull) = self.pull.get_mut(&group) {
                 pull.state = PullState::NoSpace;
             }
             return;
         }
-        self.set(place, cell);
+        self.set(place, block);
         if let Some(pull) = self.pull.get_mut(&group) {
             pull.moved += 1;
         }
@@ -241,24 +188,14 @@ impl FakeDisk {
                 self.parent = descriptor.parent;
                 Ok(ReplyBody::Configure)
             }
-            RequestBody::Write(write) if !is_intact(write) => Err(Status::Checksum),
             RequestBody::Write(write) => {
+                let blocks = Block::of_write(write);
+                let data = blocks.iter().filter_map(|(_, block)| block.data.as_deref());
+                if !data.map(crc32c::crc32c).eq(write.checksums.iter().copied()) {
+                    return Err(Status::Checksum);
+                }
                 self.layers.insert(write.version, write.snapshot);
-                let payload = whole(&write.data);
-                let cells = write.range.blocks().enumerate().map(|(i, block)| {
-                    let data = payload.slice(i * 4096..(i + 1) * 4096);
-                    let checksum = write.checksums[i];
-                    (
-                        block,
-                        Cell {
-                            version: write.version,
-                            data: Some(data),
-                            checksum,
-                        },
-                    )
-                });
-                let cells = cells.collect();
-                self.write(write.range, write.version, write.durable, cells)
+                self.write(blocks, write.version, write.durable)
             }
             RequestBody::Trim(trim) if self.few_trims && trim.version > self.refused_trim => {
                 self.refused_trim = trim.version;
@@ -266,13 +203,7 @@ impl FakeDisk {
             }
             RequestBody::Trim(trim) => {
                 self.layers.insert(trim.version, trim.snapshot);
-                let cell = Cell {
-                    version: trim.version,
-                    data: None,
-                    checksum: 0,
-                };
-                let cells = trim.range.blocks().map(|b| (b, cell.clone())).collect();
-                self.write(trim.range, trim.version, trim.durable, cells)
+                self.write(Block::of_trim(trim), trim.version, trim.durable)
             }
             RequestBody::Repair(write) => {
                 let place = (write.range.chunk.0, write.range.first);
@@ -298,9 +229,7 @@ impl FakeDisk {
                 self.flush();
                 self.suspect = false;
                 self.watermark = self.watermark.max(flush.watermark);
-                let below = flush.forget_below;
-                self.live
-                    .retain(|_, c| c.data.is_some() || c.version > below);
+                self.live.forget(flush.forget_below);
                 Ok(ReplyBody::Flush)
             }
             RequestBody::Seal(watermark) => {
@@ -309,15 +238,16 @@ impl FakeDisk {
                 Ok(ReplyBody::Flush)
             }
             RequestBody::Collect(collect) => {
-                let entries = self.entries(|place, c| {
-                    place.0 % collect.group_count == collect.group.0
-                        && (c.version > collect.watermark || self.rotten == Some(*place))
+                let entries = self.entries(collect.from).filter(|entry| {
+                    is_in_group(entry, collect.group, collect.group_count)
+                        && (entry.version > collect.watermark || entry.state == BlockState::Bad)
                 });
-                Ok(ReplyBody::Entries(page(entries, collect.from, 3)))
+                Ok(ReplyBody::Entries(page(entries, 3)))
             }
             RequestBody::Digest(digest) => {
-                let entries = self.entries(|place, _| place.0 == digest.chunk.0);
-                Ok(ReplyBody::Entries(page(entries, digest.from, 100)))
+                let entries = self.entries(digest.from);
+                let entries = entries.filter(|entry| entry.at.chunk == digest.chunk);
+                Ok(ReplyBody::Entries(page(entries, 100)))
             }
             RequestBody::PullStart(_) if self.busy_for_pulls => Err(Status::Busy),
             RequestBody::PullStart(start) => self.pull_start(start),
@@ -327,7 +257,7 @@ impl FakeDisk {
             RequestBody::Ping => Ok(ReplyBody::Ping),
             RequestBody::Layers(layers) => Ok(ReplyBody::Layers(layers.clone())),
             RequestBody::ChunkDigests(digests) => {
-                Ok(ReplyBody::ChunkDigests(self.chunk_digests(digests)))
+                Ok(ReplyBody::ChunkDigests(self.live.chunk_digests(digests, 2)))
             }
             RequestBody::Verify(_) if self.busy_for_scrubs => Err(Status::Busy),
             RequestBody::Verify(read) => {
@@ -344,18 +274,15 @@ impl FakeDisk {
                 }))
             }
             RequestBody::Restore(restore) => {
-                let place = (restore.at.chunk.0, restore.at.block);
-                let newer = |c: &Cell| c.version < restore.version;
-                let applies = self.live.get(&place).is_none_or(newer);
-                if applies {
-                    let cell = Cell {
-                        version: restore.version,
-                        data: restore.data.as_ref().map(|(_, data)| data.clone()),
-                        checksum: restore.data.as_ref().map_or(0, |(checksum, _)| *checksum),
+                let (place, version) = (Place::of(restore.at), restore.version);
+                if self.live.accepts_write(place, version) {
+                    let block = match restore.data.clone() {
+                        Some((checksum, data)) => Block::data(version, checksum, data),
+                        None => Block::empty(BlockState::Tombstone, version),
                     };
-                    self.set(place, Some(cell));
+                    self.set(place, Some(block));
+                    self.restored += 1;
                 }
-                self.restored += u64::from(applies);
                 Ok(ReplyBody::Written(WriteOutcome::Applied))
             }
             RequestBody::Hello(_)
@@ -363,23 +290,6 @@ impl FakeDisk {
             | RequestBody::Join(_)
             | RequestBody::Forward(_)
             | RequestBody::Confirm(_) => Err(Status::Invalid),
-        }
-    }
-
-    fn chunk_digests(&self, wanted: &ChunkDigests) -> ChunkDigestList {
-        let mut chunks: Vec<u32> = self.live.keys().map(|(chunk, _)| *chunk).collect();
-        chunks.dedup();
-        chunks.retain(|c| *c >= wanted.from.0 && c % wanted.group_count == wanted.group.0);
-        // Short parts, so that lists go on.
-        let next = chunks.get(2).map(|c| ashlar_proto::ids::ChunkIndex(*c));
-        chunks.truncate(2);
-        let digest = |chunk| ChunkDigest {
-            chunk: ashlar_proto::ids::ChunkIndex(chunk),
-            digest: 0,
-        };
-        ChunkDigestList {
-            chunks: chunks.into_iter().map(digest).collect(),
-            next,
         }
     }
 
@@ -416,24 +326,19 @@ impl FakeDisk {
 
     fn write(
         &mut self,
-        range: BlockRange,
+        mut blocks: Vec<(Cursor, Block)>,
         version: Version,
         durable: bool,
-        cells: Vec<(u16, Cell)>,
     ) -> Result<ReplyBody, Status> {
-        let newer = |live: &BTreeMap<Place, Cell>, block| {
-            live.get(&(range.chunk.0, block))
-                .is_none_or(|c| c.version < version)
-        };
-        let ignored = version <= self.watermark;
-        if self.full && !ignored && cells.iter().any(|(b, _)| newer(&self.live, *b)) {
+        blocks.retain(|(at, _)| {
+            version > self.watermark && self.live.accepts_write(Place::of(*at), version)
+        });
+        if self.full && !blocks.is_empty() {
             return Err(Status::NoSpace);
         }
         self.writes += 1;
-        for (block, cell) in cells {
-            if !ignored && newer(&self.live, block) {
-                self.set((range.chunk.0, block), Some(cell));
-            }
+        for (at, block) in blocks {
+            self.set(Place::of(at), Some(block));
         }
         if durable {
             self.flush();
@@ -441,69 +346,27 @@ impl FakeDisk {
         Ok(ReplyBody::Written(WriteOutcome::Applied))
     }
 
-    fn read(&mut self, read: &Read) -> ReadReply {
-        let mut reply = ReadReply {
-            range: read.range,
-            blocks: Default::default(),
-            data: Payload::new(),
-        };
-        for block in read.range.blocks() {
-            let place = (read.range.chunk.0, block);
-            let info = |state, version, checksum| BlockInfo {
-                state,
-                version,
-                checksum,
-            };
-            match self.live.get(&place) {
-                None => reply
-                    .blocks
-                    .push(info(BlockState::Absent, Version::ZERO, 0)),
-                Some(_) if self.rotten == Some(place) => {
-                    reply.blocks.push(info(BlockState::Bad, Version::ZERO, 0));
-                }
-                Some(cell) => match &cell.data {
-                    None => reply
-                        .blocks
-                        .push(info(BlockState::Tombstone, cell.version, 0)),
-                    Some(_) if self.corrupt == Some(place) => {
-                        // Corrupted on the way: the bytes do not match.
-                        reply
-                            .blocks
-                            .push(info(BlockState::Data, cell.version, cell.checksum));
-                        reply.data.push(Bytes::from_static(&[0xee; 4096]));
-                    }
-                    Some(data) => {
-                        reply
-                            .blocks
-                            .push(info(BlockState::Data, cell.version, cell.checksum));
-                        reply.data.push(data.clone());
-                    }
-                },
-            }
-        }
-        reply
+    fn read(&self, read: &Read) -> ReadReply {
+        self.live.read_with(read, |place, block| match Some(place) {
+            place if place == self.rotten => Block::empty(BlockState::Bad, Version::ZERO),
+            // Corrupted on the way: the bytes do not match the checksum.
+            place if place == self.corrupt => Block {
+                data: Some(Bytes::from_static(&[0xee; BLOCK_SIZE])),
+                ..block.clone()
+            },
+            _ => block.clone(),
+        })
     }
 
-    fn entries(&self, test: impl Fn(&Place, &Cell) -> bool) -> Vec<Entry> {
-        let all = self.live.iter().filter(|(p, c)| test(p, c));
-        all.map(|(place, cell)| {
-            let (state, version) = match &cell.data {
-                _ if self.rotten == Some(*place) => (BlockState::Bad, Version::ZERO),
-                Some(_) => (BlockState::Data, cell.version),
-                None => (BlockState::Tombstone, cell.version),
-            };
-            Entry {
-                at: Cursor {
-                    chunk: ashlar_proto::ids::ChunkIndex(place.0),
-                    snapshot: SnapshotNumber(u32::from(self.snapshots_gone)),
-                    block: place.1,
-                },
-                state,
-                version,
-                checksum: cell.checksum,
+    fn entries(&self, from: Cursor) -> impl Iterator<Item = Entry> {
+        let entries = self.live.entries(Cursor::default()).map(|mut entry| {
+            if self.rotten == Some(Place::of(entry.at)) {
+                (entry.state, entry.version) = (BlockState::Bad, Version::ZERO);
             }
-        })
-        .collect()
+            entry.at.snapshot = SnapshotNumber(u32::from(self.snapshots_gone));
+            entry
+        });
+        entries.filter(move |entry| entry.at >= from)
     }
 
     fn pull_start(&mut self, start: &PullStart) -> Result<ReplyBody, Status> {
@@ -543,24 +406,4 @@ impl FakeDisk {
             ..none
         })
     }
-}
-
-fn is_intact(write: &Write) -> bool {
-    let data = whole(&write.data);
-    let checksums = data.chunks(4096).map(crc32c::crc32c);
-    checksums.eq(write.checksums.iter().copied())
-}
-
-pub fn whole(payload: &Payload) -> Bytes {
-    match payload.as_slice() {
-        [one] => one.clone(),
-        many => Bytes::from(many.concat()),
-    }
-}
-
-fn page(entries: Vec<Entry>, from: Cursor, most: usize) -> Entries {
-    let mut entries: Vec<Entry> = entries.into_iter().filter(|e| e.at >= from).collect();
-    let next = entries.get(most).map(|e| e.at);
-    entries.truncate(most);
-    Entries { entries, next }
 }

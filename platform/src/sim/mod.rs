@@ -3,6 +3,8 @@
 //! Architecture invariant: nothing here reads the real clock, draws real randomness, starts a thread or
 //! iterates a hash map; one seed gives one history.
 
+#[cfg(feature = "planted-bugs")]
+pub(crate) mod blocks;
 mod clock;
 mod disk;
 mod image;

@@ -112,12 +112,8 @@ fn every_request_but_a_fence_must_name_the_incarnation() {
 #[test]
 fn a_flush_of_the_holder_clears_the_suspicion_before_it_is_answered() {
     let mut store = FakeStore::new(1);
-    let replica = crate::store::ReplicaInfo {
-        suspect: true,
-        fence: Epoch(5),
-        ..fake::info(VOLUME)
-    };
-    store.replicas.insert(VOLUME, replica);
+    let replica = store.create(VOLUME);
+    (replica.suspect, replica.fence) = (true, Epoch(5));
     let mut rig = Rig::with(store);
     rig.greet(1);
     rig.ask(1, 4, flush());

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use ashlar_platform::unstable::blocks::Block;
 use ashlar_proto::ids::ReplicaState;
 use ashlar_proto::wire::PullState;
 
 use super::world::{Event, MS, World, trace};
 use crate::engine::tests::Random;
-use crate::fakes::disk::{Cell, Place};
+use crate::fakes::disk::Place;
 
 impl World {
     pub fn pull_begin(&mut self, disk: usize, group: u32) {
@@ -140,7 +141,7 @@ impl World {
     }
 
     /// What a replica's block holds, tombstones as absent.
-    pub fn contents(&self, disk: usize) -> BTreeMap<Place, Cell> {
+    pub fn contents(&self, disk: usize) -> BTreeMap<Place, Block> {
         let live = self.disks[disk].live.iter();
         live.filter(|(_, c)| c.data.is_some())
             .map(|(p, c)| (*p, c.clone()))

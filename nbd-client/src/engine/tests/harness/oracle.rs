@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 
 use crate::engine::*;
-use crate::fakes::disk::whole;
 
 /// One operation on one sector.
 #[derive(Clone, Copy, Debug)]
@@ -38,7 +37,11 @@ impl Oracle {
     pub fn invoked(&mut self, tag: u64, client: usize, now: u64, op: &ClientOp) {
         self.invoked.insert(tag, (now, client));
         let (offset, length, stamp) = match op {
-            ClientOp::Write { offset, data, .. } => (*offset, whole(data).len() as u64, tag),
+            ClientOp::Write { offset, data, .. } => (
+                *offset,
+                data.iter().map(|part| part.len() as u64).sum::<u64>(),
+                tag,
+            ),
             _ => return,
         };
         for sector in offset / 512..(offset + length) / 512 {

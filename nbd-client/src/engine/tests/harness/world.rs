@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::time::Duration;
 
 use ashlar_platform::clock::Time;
+use ashlar_platform::unstable::blocks::Block;
 use ashlar_proto::ids::{
     ClientId, DiskId, Epoch, Incarnation, NodeId, ReplicaState, SnapshotNumber, VolumeId,
 };
@@ -15,7 +16,7 @@ use super::oracle::Oracle;
 use crate::engine::common::empty_view;
 use crate::engine::tests::Random;
 use crate::engine::*;
-use crate::fakes::disk::{Cell, FakeDisk, Place};
+use crate::fakes::disk::{FakeDisk, Place};
 
 pub const VOLUME: VolumeId = VolumeId([7; 16]);
 pub const MS: u64 = 1_000_000;
@@ -78,7 +79,7 @@ pub enum Event {
         group: u32,
         number: u64,
         place: Place,
-        cell: Option<Cell>,
+        cell: Option<Block>,
     },
     Plan,
     Restart {

@@ -22,13 +22,18 @@ fn what_the_source_lacked_is_pulled_by_an_order_like_the_last() {
     for messages in [usize::MAX, 20] {
         let mut pair = Pair::new();
         pair.fill_source();
-        let place = (VOLUME, at(0, 1, 7));
-        let lost = pair.source.store().blocks.remove(&place).unwrap();
+        let place = at(0, 1, 7);
+        let lost = pair
+            .source
+            .store()
+            .blocks_of(VOLUME)
+            .remove(&place)
+            .unwrap();
         pair.budget = messages;
         pair.start();
         let complete = pair.progress().state == PullState::Complete;
         assert_eq!(complete, messages == usize::MAX);
-        pair.source.store().blocks.insert(place, lost);
+        pair.source.store().blocks_of(VOLUME).insert(place, lost);
         pair.budget = usize::MAX;
         pair.start();
         assert_eq!(pair.progress().state, PullState::Complete);
@@ -42,13 +47,18 @@ fn it_waits_until_nothing_of_the_pull_before_is_merged() {
     let mut pair = Pair::new();
     pair.fill_source();
     pair.target.store().blocks = pair.source.store().blocks.clone();
-    let place = (VOLUME, at(3, 1, 7));
-    let lost = pair.source.store().blocks.remove(&place).unwrap();
+    let place = at(3, 1, 7);
+    let lost = pair
+        .source
+        .store()
+        .blocks_of(VOLUME)
+        .remove(&place)
+        .unwrap();
     pair.target.store().hold = true;
     pair.start();
     let merges = pair.target.store().held.len();
     assert!(merges > 0);
-    pair.source.store().blocks.insert(place, lost);
+    pair.source.store().blocks_of(VOLUME).insert(place, lost);
     let order = pair.order();
     pair.target.ask(1, E, RequestBody::PullStart(order));
     assert_eq!(pair.target.answer(), Err(Status::Busy));

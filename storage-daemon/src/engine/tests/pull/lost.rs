@@ -11,16 +11,15 @@ fn rotten(version: Version) -> Pair {
         store.put(VOLUME, at(0, 0, 0), Version::new(4, 1), 1);
         store.put(VOLUME, at(0, 0, 1), Version::new(4, 1), 1);
     }
-    let blocks = &mut pair.source.store().blocks;
-    let bad = blocks.get_mut(&(VOLUME, at(0, 0, 1))).unwrap();
-    (bad.state, bad.version, bad.data) = (BlockState::Bad, version, Bytes::new());
+    let (blocks, bad) = (pair.source.store().blocks_of(VOLUME), BlockState::Bad);
+    blocks.insert(at(0, 0, 1), Block::empty(bad, version));
     pair
 }
 
 /// How the pull ended, and what the second block is at the target then.
 fn outcome(pair: &mut Pair) -> (PullState, BlockState) {
     pair.start();
-    let state = pair.target.store().blocks[&(VOLUME, at(0, 0, 1))].state;
+    let state = pair.target.store().blocks[&VOLUME][&at(0, 0, 1)].state;
     (pair.progress().state, state)
 }
 
@@ -80,8 +79,8 @@ fn a_better_source_that_has_left_does_not_stop_the_rebuild() {
     let mut worse = FakeStore::new(9);
     worse.replicas = pair.source.store().replicas.clone();
     worse.blocks = pair.source.store().blocks.clone();
-    let corrupt = worse.blocks[&(VOLUME, at(0, 0, 1))].clone();
-    worse.blocks.insert((VOLUME, at(0, 0, 2)), corrupt);
+    let corrupt = worse.blocks[&VOLUME][&at(0, 0, 1)].clone();
+    worse.blocks_of(VOLUME).insert(at(0, 0, 2), corrupt);
     pair.source = Rig::with(worse);
     pair.pass(Duration::from_secs(60));
     for state in [PullState::Failed, PullState::Complete] {
@@ -97,8 +96,8 @@ fn a_better_source_that_has_left_does_not_stop_the_rebuild() {
 /// The source has lost the second block's version, and its place holds this data.
 fn without_metadata(byte: u8) -> Pair {
     let mut pair = rotten(Version::ZERO);
-    let blocks = &mut pair.source.store().blocks;
-    blocks.get_mut(&(VOLUME, at(0, 0, 1))).unwrap().data = vec![byte; BLOCK_SIZE].into();
+    let blocks = pair.source.store().blocks_of(VOLUME);
+    blocks.get_mut(&at(0, 0, 1)).unwrap().data = Some(vec![byte; BLOCK_SIZE].into());
     pair
 }
 
@@ -150,8 +149,8 @@ fn a_block_from_one_source_survives_another_that_has_lost_its_version() {
     let mut other = FakeStore::new(9);
     other.replicas = pair.source.store().replicas.clone();
     other.put(VOLUME, at(0, 0, 1), Version::new(4, 1), 1);
-    let lost = pair.source.store().blocks[&(VOLUME, at(0, 0, 1))].clone();
-    other.blocks.insert((VOLUME, at(0, 0, 0)), lost);
+    let lost = pair.source.store().blocks[&VOLUME][&at(0, 0, 1)].clone();
+    other.blocks_of(VOLUME).insert(at(0, 0, 0), lost);
     pair.start();
     assert_eq!(pair.progress().state, PullState::Failed);
     pair.source = Rig::with(other);

@@ -11,9 +11,9 @@ mod transfers;
 
 use super::*;
 use crate::engine::rebuild::pull::{PULL_ANSWER_TIMEOUT, PULL_BUSY_DELAY, PULL_RECONNECT_DELAY};
+use ashlar_platform::unstable::blocks::Block;
 use ashlar_proto::layers::LayerList;
 use ashlar_proto::ticket::{Ticket, delegate};
-use fake::Stored;
 
 const E: u64 = 10;
 const DISKS: (u8, u8) = (1, 2);
@@ -44,14 +44,7 @@ impl Pair {
     fn made_by(source: impl Fn(FakeStore) -> Rig, target_by: impl Fn(FakeStore) -> Rig) -> Self {
         let store = |disk| {
             let mut store = FakeStore::new(disk);
-            let fence = Epoch(E);
-            store.replicas.insert(
-                VOLUME,
-                crate::store::ReplicaInfo {
-                    fence,
-                    ..fake::info(VOLUME)
-                },
-            );
+            store.create(VOLUME).fence = Epoch(E);
             store
         };
         let mut target = store(DISKS.1);
@@ -173,13 +166,9 @@ impl Pair {
         self.pass(deadline.since(self.target.now));
     }
 
-    fn contents(rig: &Rig) -> Vec<(Cursor, Stored)> {
-        rig.engine
-            .store
-            .blocks
-            .iter()
-            .map(|((_, at), s)| (*at, s.clone()))
-            .collect()
+    fn contents(rig: &Rig) -> Vec<(Cursor, Block)> {
+        let blocks = rig.engine.store.blocks.values().flat_map(|b| b.iter());
+        blocks.map(|(at, block)| (*at, block.clone())).collect()
     }
 
     fn assert_equal(&self) {
@@ -556,8 +545,8 @@ fn a_list_that_changes_anywhere_in_a_pull_leaves_both_equal() {
         assert_eq!(pair.progress().state, PullState::Complete, "{messages}");
         assert_eq!((layers_of(&pair.source), layers_of(&pair.target)), (5, 5));
         // What was written since the rebuild began reaches the target only, here.
-        pair.target.store().blocks.remove(&(VOLUME, at(5, 1, 7)));
-        pair.source.store().blocks.remove(&(VOLUME, at(5, 1, 7)));
+        pair.target.store().blocks_of(VOLUME).remove(&at(5, 1, 7));
+        pair.source.store().blocks_of(VOLUME).remove(&at(5, 1, 7));
         pair.assert_equal();
     }
     assert!(changed_late > 20, "{changed_late}");

@@ -1,4 +1,4 @@
-//! A reference chunk store in memory: the store's interface with the simplest semantics that satisfy it.
+//! The [`ReferenceStore`] on a simulated disk, which adds delays, failures and durability.
 //!
 //! It lets the session and the disk engine be simulated against something obviously right, so that a
 //! failing seed tells whether the chunk store is to blame. It does a dummy I/O on its [`SimDisk`] for
@@ -9,50 +9,32 @@
 //!
 //! [`SimDisk`]: ashlar_platform::sim::SimDisk
 
-mod requests;
-
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::rc::Rc;
 
 use ashlar_platform::clock::Time;
 use ashlar_platform::disk::{DiskCommand, IoToken, Persistence};
 use ashlar_platform::sim::Rng;
-use ashlar_proto::ids::{ChunkIndex, Incarnation, SnapshotNumber, Version, VolumeId};
-use ashlar_proto::wire::{BlockState, Cursor};
+use ashlar_proto::ids::Incarnation;
 use bytes::Bytes;
 use smallvec::smallvec;
 use storage_daemon::engine::ChunkStore;
 use storage_daemon::store::{
-    ReplicaInfo, StoreCommand, StoreError, StoreEvent, StoreIdentity, StoreReply, StoreRequest,
+    StoreCommand, StoreError, StoreEvent, StoreIdentity, StoreReply, StoreRequest,
 };
+use storage_daemon::unstable::ReferenceStore;
 
 /// Entries per answer: small, so that paging is exercised.
 const PAGE_ENTRIES: usize = 7;
-const BLOCK: usize = 4096;
-
-#[derive(Clone, Debug)]
-struct Block {
-    state: BlockState,
-    version: Version,
-    checksum: u32,
-    data: Bytes,
-}
-
-#[derive(Clone, Debug)]
-struct Replica {
-    info: ReplicaInfo,
-    blocks: BTreeMap<Cursor, Block>,
-}
 
 /// What is on the medium of one disk.
 #[derive(Clone, Debug)]
 pub struct Media {
     /// Who the disk is.
     pub identity: StoreIdentity,
-    current: BTreeMap<VolumeId, Replica>,
-    durable: BTreeMap<VolumeId, Replica>,
+    current: ReferenceStore,
+    durable: ReferenceStore,
     /// Number of the sync that made `durable`: an older one that ends later changes nothing.
     durable_as_of: u64,
 }
@@ -60,10 +42,11 @@ pub struct Media {
 impl Media {
     /// An empty disk.
     pub fn new(identity: StoreIdentity) -> Self {
+        let empty = ReferenceStore::new(identity.disk, PAGE_ENTRIES);
         Self {
             identity,
-            current: BTreeMap::new(),
-            durable: BTreeMap::new(),
+            current: empty.clone(),
+            durable: empty,
             durable_as_of: 0,
         }
     }
@@ -73,24 +56,19 @@ impl Media {
     pub fn power_cut(&mut self, rng: &mut Rng) {
         let lose_all = rng.chance(1, 4);
         let mut after = self.durable.clone();
-        for (volume, replica) in &mut after {
-            let Some(newer) = self.current.get(volume) else {
+        for (volume, replica) in &mut after.replicas {
+            replica.suspect = true;
+            let Some(newer) = self.current.blocks.get(volume) else {
                 continue;
             };
-            for (at, block) in &newer.blocks {
-                let known = replica
-                    .blocks
-                    .get(at)
-                    .is_some_and(|b| b.version >= block.version);
-                if !known && !lose_all && rng.coin() {
-                    replica.info.highest = replica.info.highest.max(block.version);
-                    replica.blocks.insert(*at, block.clone());
+            let blocks = after.blocks.entry(*volume).or_default();
+            for (at, block) in newer.iter() {
+                if blocks.accepts_write(*at, block.version) && !lose_all && rng.coin() {
+                    replica.highest = replica.highest.max(block.version);
+                    blocks.insert(*at, block.clone());
                 }
             }
-            replica.info.written |= !replica.blocks.is_empty();
-        }
-        for replica in after.values_mut() {
-            replica.info.suspect = true;
+            replica.written |= !blocks.is_empty();
         }
         self.identity.incarnation = Incarnation(rng.next_u64() | 1);
         self.identity.incarnation_changed = true;
@@ -109,9 +87,9 @@ enum Work {
     /// A write that must be durable, or a flush: the second I/O is a sync of what was current then.
     Synced {
         tag: u64,
-        reply: StoreReply,
+        reply: Box<StoreReply>,
         as_of: u64,
-        snapshot: BTreeMap<VolumeId, Replica>,
+        snapshot: ReferenceStore,
     },
 }
 
@@ -170,12 +148,12 @@ impl MemoryStore {
                 }
                 out.push(StoreCommand::Reply {
                     tag,
-                    result: Ok(reply),
+                    result: Ok(*reply),
                 });
             }
             Work::Request { tag, request } => {
                 let durable = is_durable(&request);
-                let result = self.media.borrow_mut().execute(request);
+                let result = self.media.borrow_mut().current.execute(request);
                 match result {
                     Ok(reply) if durable => {
                         let snapshot = self.media.borrow().current.clone();
@@ -183,7 +161,7 @@ impl MemoryStore {
                         self.submit(
                             Work::Synced {
                                 tag,
-                                reply,
+                                reply: Box::new(reply),
                                 as_of,
                                 snapshot,
                             },
@@ -267,17 +245,4 @@ impl ChunkStore for MemoryStore {
     fn next_deadline(&self) -> Option<Time> {
         (!self.started).then_some(Time(0))
     }
-}
-
-fn at(chunk: ChunkIndex, snapshot: SnapshotNumber, block: u16) -> Cursor {
-    Cursor {
-        chunk,
-        snapshot,
-        block,
-    }
-}
-
-fn chunk_range(chunk: ChunkIndex) -> Range<Cursor> {
-    let next = ChunkIndex(chunk.0 + 1);
-    at(chunk, SnapshotNumber(0), 0)..at(next, SnapshotNumber(0), 0)
 }
