@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use ashlar_backup::{BackupError, Failure, FailureKind};
+
 /// The kinds of failure that programs tell apart by the exit code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
@@ -125,6 +127,29 @@ impl fmt::Display for CliError {
 }
 
 impl std::error::Error for CliError {}
+
+impl From<Failure> for CliError {
+    fn from(failure: Failure) -> Self {
+        let kind = match failure.kind {
+            FailureKind::Usage => Kind::Usage,
+            FailureKind::NotFound => Kind::NotFound,
+            FailureKind::Conflict => Kind::Conflict,
+            FailureKind::Unavailable => Kind::Unavailable,
+            FailureKind::Other => Kind::Error,
+        };
+        Self {
+            kind,
+            message: failure.message,
+            hint: failure.hint.map(str::to_owned),
+        }
+    }
+}
+
+impl From<BackupError> for CliError {
+    fn from(error: BackupError) -> Self {
+        Failure::from(error).into()
+    }
+}
 
 /// Adds what was being done to an operating-system error.
 pub trait Context<T> {

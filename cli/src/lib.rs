@@ -1,6 +1,9 @@
 //! The parts of the CLI that other crates use.
 
+mod error;
 pub mod size;
+#[doc(hidden)]
+pub mod unstable;
 
 /// Released paths of the backup library, which is the `ashlar-backup` crate.
 #[doc(hidden)]

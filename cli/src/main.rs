@@ -14,7 +14,6 @@ mod client;
 mod commands;
 mod dev;
 mod dispatch;
-mod error;
 mod kubectl;
 mod output;
 mod progress;
@@ -25,6 +24,7 @@ use std::io::IsTerminal as _;
 use std::process::ExitCode;
 
 use ashlar_cli::size;
+use ashlar_cli::unstable::error;
 use ashlar_platform::{manual, terminal};
 
 fn main() -> ExitCode {

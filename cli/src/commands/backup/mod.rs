@@ -14,16 +14,14 @@ use std::time::Duration;
 
 use ashlar_backup::repository::{FORMAT, writer};
 use ashlar_backup::verify::{self, Report};
-use ashlar_backup::{
-    BackupError, Failure, FailureKind, Location, Manifest, Progress, Repository, gc,
-};
+use ashlar_backup::{Location, Manifest, Progress, Repository, gc};
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::Context;
-use crate::error::{CliError, Context as _, Kind, Result};
+use crate::error::{CliError, Context as _, Result};
 use crate::output::{self, Column, Output, cell};
 use crate::{progress, size};
 
@@ -142,29 +140,6 @@ impl RepositoryArgs {
 
     async fn open(&self) -> Result<Repository> {
         Ok(self.location().open().await?)
-    }
-}
-
-impl From<Failure> for CliError {
-    fn from(failure: Failure) -> Self {
-        let kind = match failure.kind {
-            FailureKind::Usage => Kind::Usage,
-            FailureKind::NotFound => Kind::NotFound,
-            FailureKind::Conflict => Kind::Conflict,
-            FailureKind::Unavailable => Kind::Unavailable,
-            FailureKind::Other => Kind::Error,
-        };
-        Self {
-            kind,
-            message: failure.message,
-            hint: failure.hint.map(str::to_owned),
-        }
-    }
-}
-
-impl From<BackupError> for CliError {
-    fn from(error: BackupError) -> Self {
-        Failure::from(error).into()
     }
 }
 

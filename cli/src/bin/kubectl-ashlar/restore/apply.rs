@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use ashlar_cli::unstable::error::{CliError, Result};
 use ashlar_platform::input::size;
 use ashlar_proto::labels::{
     CLAIM_ANNOTATION_PREFIX, CLAIM_LABEL_PREFIX, CLAIM_REQUEST, requested_bytes,
@@ -16,7 +17,7 @@ use serde_json::{Value, json};
 
 use super::cluster::{Cluster, array, full_name, name, text};
 use super::plan::{BACKUP_ANNOTATION, Item, Plan, UNTIL_ANNOTATION};
-use super::{CONFLICT, Options, Result, TIMEOUT, say};
+use super::{Options, say};
 
 /// The scheduler's signal to provision a claim of a class with `WaitForFirstConsumer`.
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
@@ -135,7 +136,7 @@ fn claims<'a>(cluster: &Cluster<'_>, plan: &'a Plan) -> Result<Claims<'a>> {
         };
         let claim = all.remove(&item.target).filter(is_ours);
         let gone = format!("claim {} was deleted or replaced meanwhile", item.target);
-        Ok((item, claim.ok_or((CONFLICT, gone))?))
+        Ok((item, claim.ok_or(CliError::conflict(gone))?))
     };
     plan.items.iter().map(find).collect()
 }
@@ -169,7 +170,8 @@ fn wait<'a>(cluster: &Cluster<'_>, options: &Options, plan: &'a Plan) -> Result<
         if is_late {
             let hint = "they continue to be restored; run the same command to wait for them";
             let count = pending.len();
-            return Err((TIMEOUT, format!("{count} claims are not bound yet: {hint}")));
+            let message = format!("{count} claims are not bound yet: {hint}");
+            return Err(CliError::unavailable(message));
         }
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -207,7 +209,9 @@ fn select_nodes(
         if allowed.is_empty() {
             let (driver, class) = (&options.driver, name(class));
             let message = format!("no schedulable node that class {class} allows runs {driver}");
-            return Err((CONFLICT, message + "; add one, and run the same command"));
+            return Err(CliError::conflict(
+                message + "; add one, and run the same command",
+            ));
         }
         let node = name(allowed[*turn % allowed.len()]);
         by_node.entry(node).or_default().push(claim.clone());
@@ -216,8 +220,8 @@ fn select_nodes(
     for (node, claims) in by_node {
         // It fails if the scheduler was faster. Any other claim comes again.
         let annotation = format!("{SELECTED_NODE}={node}");
-        if let Err((_, why)) = cluster.send(&["annotate", &annotation], &claims) {
-            ashlar_platform::terminal::warn(&why);
+        if let Err(error) = cluster.send(&["annotate", &annotation], &claims) {
+            ashlar_platform::terminal::warn(&error.message);
         }
     }
     Ok(())

@@ -3,12 +3,12 @@
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
+use ashlar_cli::unstable::error::{CliError, Context as _, Result};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::{ERROR, Result};
-use crate::pod::{MEMBER, Pod};
-use crate::{Arguments, cannot_run};
+use crate::Arguments;
+use crate::pod::Pod;
 
 pub struct Cluster<'a> {
     arguments: &'a Arguments,
@@ -39,30 +39,30 @@ pub fn full_name(object: &Value) -> String {
 /// Runs kubectl, and returns its output. `verb` is for errors.
 fn run(verb: &str, command: &mut Command, input: &[u8]) -> Result<Vec<u8>> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut child = command.stderr(Stdio::piped()).spawn().map_err(cannot_run)?;
+    let doing = || "run kubectl".to_owned();
+    let mut child = command.stderr(Stdio::piped()).spawn().context(doing)?;
     let stdin = child.stdin.take();
     let output = std::thread::scope(|scope| {
         // If this fails, so does kubectl.
         scope.spawn(move || stdin.map(|mut stdin| stdin.write_all(input)));
         child.wait_with_output()
     });
-    let output = output.map_err(cannot_run)?;
+    let output = output.context(doing)?;
     if !output.status.success() {
         let why = String::from_utf8_lossy(&output.stderr);
-        return Err((ERROR, format!("kubectl {verb} failed: {}", why.trim())));
+        let message = format!("kubectl {verb} failed: {}", why.trim());
+        return Err(CliError::error(message));
     }
     Ok(output.stdout)
 }
 
 fn parse<T: DeserializeOwned>(output: &[u8]) -> Result<T> {
-    let invalid = |error| (ERROR, format!("cannot read kubectl's output: {error}"));
-    serde_json::from_slice(output).map_err(invalid)
+    serde_json::from_slice(output).context(|| "read kubectl's output".to_owned())
 }
 
 impl<'a> Cluster<'a> {
-    pub fn find(arguments: &'a Arguments) -> Result<Self> {
-        let pod = Pod::find(arguments, MEMBER)?;
-        Ok(Self { arguments, pod })
+    pub fn new(arguments: &'a Arguments, pod: Pod<'a>) -> Self {
+        Self { arguments, pod }
     }
 
     fn kubectl(&self, words: &[&str], input: &[u8]) -> Result<Vec<u8>> {

@@ -10,6 +10,7 @@ mod plan;
 
 use std::io::{self, IsTerminal as _};
 
+use ashlar_cli::unstable::error::{CliError, Result};
 use ashlar_platform::input::duration;
 use ashlar_platform::input::labels::{Selector, pair};
 use ashlar_platform::terminal;
@@ -17,15 +18,8 @@ use clap::Parser;
 
 use self::cluster::Cluster;
 use self::plan::Plan;
+use crate::pod::{MEMBER, Pod};
 use crate::{Arguments, Failure};
-
-type Result<T> = std::result::Result<T, Failure>;
-
-const ERROR: u8 = 1;
-const USAGE: u8 = 2;
-const NOT_FOUND: u8 = 3;
-const CONFLICT: u8 = 4;
-const TIMEOUT: u8 = 5;
 
 /// Recreate claims from their backups in the default repository.
 ///
@@ -106,20 +100,26 @@ fn is_named(claim: &str, name: &str) -> bool {
 }
 
 fn say(text: &str) -> Result<()> {
-    terminal::print(&terminal::escape_lines(text)).map_err(|error| (ERROR, error.to_string()))
+    terminal::print(&terminal::escape_lines(text))
+        .map_err(|error| CliError::error(error.to_string()))
 }
 
 /// Runs the command. The first of `arguments.ashlar` is its name.
-pub fn run(arguments: &Arguments) -> Result<()> {
+pub fn run(arguments: &Arguments) -> std::result::Result<(), Failure> {
     let mut words = arguments.ashlar.clone();
     "kubectl ashlar restore".clone_into(&mut words[0]);
     let options = Options::parse_from(words);
-    let cluster = Cluster::find(arguments)?;
-    let plan = Plan::new(&cluster, &options)?;
+    let cluster = Cluster::new(arguments, Pod::find(arguments, MEMBER)?);
+    restore(&cluster, &options).map_err(|error| (error.kind.exit_code(), error.message))
+}
+
+fn restore(cluster: &Cluster<'_>, options: &Options) -> Result<()> {
+    let plan = Plan::new(cluster, options)?;
     say(&plan.to_string())?;
     if !plan.problems.is_empty() {
         let problems = plan.problems.join("\n");
-        return Err((CONFLICT, format!("nothing was restored:\n{problems}")));
+        let message = format!("nothing was restored:\n{problems}");
+        return Err(CliError::conflict(message));
     }
     if options.dry_run || plan.items.is_empty() {
         return Ok(());
@@ -127,17 +127,17 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if !options.yes {
         confirm()?;
     }
-    apply::run(&cluster, &options, &plan)
+    apply::run(cluster, options, &plan)
 }
 
 fn confirm() -> Result<()> {
     if !io::stdin().is_terminal() {
-        return Err((USAGE, "pass --yes to carry out this plan".to_owned()));
+        return Err(CliError::usage("pass --yes to carry out this plan"));
     }
     say("Type yes to restore these claims:")?;
     let mut answer = String::new();
     match io::stdin().read_line(&mut answer) {
         Ok(_) if answer.trim() == "yes" => Ok(()),
-        _ => Err((USAGE, "not confirmed; nothing was restored".to_owned())),
+        _ => Err(CliError::usage("not confirmed; nothing was restored")),
     }
 }

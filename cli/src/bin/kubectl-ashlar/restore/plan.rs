@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use ashlar_cli::unstable::error::{CliError, Result};
 use ashlar_platform::input::size;
 use ashlar_proto::backup_request::MEASURED_MAX;
 use ashlar_proto::class_schedule::BACKUP_LABEL;
@@ -13,7 +14,7 @@ use serde_json::Value;
 
 use super::backups::{self, Backup, History};
 use super::cluster::{Cluster, full_name, name, text};
-use super::{CONFLICT, NOT_FOUND, Options, Result, USAGE, format_time, is_named};
+use super::{Options, format_time, is_named};
 
 /// On a claim until its restore has ended: the backup's id.
 pub const BACKUP_ANNOTATION: &str = "ashlar.io/restore-backup";
@@ -76,7 +77,7 @@ fn select<'a>(options: &Options, all: &'a [Backup]) -> Result<Vec<&'a Backup>> {
     for name in named.into_iter().flatten().chain(namespaces) {
         if !all.iter().any(|backup| is_named(&backup.claim, name)) {
             let message = format!("{name} has no backups; see `kubectl ashlar backup claims`");
-            return Err((NOT_FOUND, message));
+            return Err(CliError::not_found(message));
         }
     }
     let is_selected = |backup: &&Backup| {
@@ -103,7 +104,7 @@ fn only_cluster<'a>(backups: impl Iterator<Item = &'a Backup>) -> Result<Option<
     let line = |(id, time)| format!("\n  {id}  last backup {}", format_time(time));
     let lines: String = newest.into_iter().map(line).collect();
     let message = "several clusters have backed up these claims; select one with --cluster:";
-    Err((USAGE, format!("{message}{lines}")))
+    Err(CliError::usage(format!("{message}{lines}")))
 }
 
 impl Plan {
@@ -113,7 +114,7 @@ impl Plan {
             let errors = history.unreadable.join("; ");
             let hint = "repair or delete them, or pass --ignore-unreadable";
             let message = format!("unreadable backups may be the latest: {errors}; {hint}");
-            return Err((CONFLICT, message));
+            return Err(CliError::conflict(message));
         }
         let mut plan = Self {
             classes: cluster.list(&["storageclasses"])?,
@@ -164,7 +165,7 @@ impl Plan {
         backups.retain(|backup| Some(&backup.cluster_id) == source.as_ref());
         if backups.is_empty() && (kept.is_empty() || !wanted.is_empty()) {
             let message = "no backup matches; see `kubectl ashlar backup claims`";
-            return Err((NOT_FOUND, message.to_owned()));
+            return Err(CliError::not_found(message));
         }
         let times = backups.iter().map(|backup| backup.snapshot_unix_ms);
         self.until_unix_ms = times.max().unwrap_or_default();
@@ -276,7 +277,7 @@ impl Plan {
     }
 
     fn check_kubernetes(&mut self, cluster: &Cluster<'_>) {
-        if let Err((_, why)) = cluster.list(&["volumesnapshotcontents.snapshot.storage.k8s.io"]) {
+        if let Err(why) = cluster.list(&["volumesnapshotcontents.snapshot.storage.k8s.io"]) {
             let hint = "install the snapshot controller, and set the chart's snapshots.enabled";
             self.problems.push(format!("{why}; {hint}"));
         }
