@@ -13,9 +13,19 @@ use ashlar_platform::input::size;
 use ashlar_proto::labels::{
     CLAIM_ANNOTATION_PREFIX, CLAIM_LABEL_PREFIX, CLAIM_REQUEST, requested_bytes,
 };
+use k8s_openapi::api::core::v1::{
+    Event, Namespace, Node, PersistentVolumeClaim, PersistentVolumeClaimSpec,
+    TopologySelectorLabelRequirement, TopologySelectorTerm, TypedLocalObjectReference,
+    VolumeResourceRequirements,
+};
+use k8s_openapi::api::storage::v1::{CSINode, StorageClass};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::cluster::{Cluster, array, full_name, name, text};
+use super::cluster::Cluster;
+use super::objects::{annotation, is_bound, name, namespace, source_name};
 use super::plan::{BACKUP_ANNOTATION, Item, Plan, UNTIL_ANNOTATION};
 use super::{Options, say};
 
@@ -31,7 +41,16 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The claims of a plan, each with its object.
-type Claims<'a> = Vec<(&'a Item, Value)>;
+type Claims<'a> = Vec<(&'a Item, PersistentVolumeClaim)>;
+
+/// An item of `ashlar volume list`.
+#[derive(Deserialize)]
+struct Volume {
+    name: String,
+    /// Of all replicas.
+    used_bytes: Option<u64>,
+    replicas: u64,
+}
 
 pub fn run(cluster: &Cluster<'_>, options: &Options, plan: &Plan) -> Result<()> {
     let new = plan.items.iter().filter(|item| !item.is_resumed);
@@ -51,7 +70,7 @@ pub fn run(cluster: &Cluster<'_>, options: &Options, plan: &Plan) -> Result<()> 
     say(&format!("Restored {} claims.", bound.len()))
 }
 
-fn claim(item: &Item, plan: &Plan) -> Value {
+fn claim(item: &Item, plan: &Plan) -> PersistentVolumeClaim {
     let (namespace, name) = item.target.split_once('/').unwrap_or_default();
     let backup = &item.backup;
     let mut labels = backup.recorded(CLAIM_LABEL_PREFIX);
@@ -70,32 +89,42 @@ fn claim(item: &Item, plan: &Plan) -> Value {
     ));
     // A new name, because the objects of an earlier restore may still await their finalizers.
     let snapshot = format!("ashlar-restore-{}", uuid::Uuid::now_v7());
-    let mut spec = json!({
-        "storageClassName": item.class,
-        "accessModes": item.access_modes,
-        "volumeMode": item.volume_mode,
-        "resources": { "requests": { "storage": request } },
-        "dataSource": { "apiGroup": SNAPSHOT_GROUP, "kind": "VolumeSnapshot", "name": snapshot },
-    });
-    if let Some(class) = &item.attributes_class {
-        spec["volumeAttributesClassName"] = json!(class);
+    PersistentVolumeClaim {
+        metadata: ObjectMeta {
+            namespace: Some(namespace.to_owned()),
+            name: Some(name.to_owned()),
+            labels: Some(labels),
+            annotations: Some(annotations),
+            ..Default::default()
+        },
+        spec: Some(PersistentVolumeClaimSpec {
+            storage_class_name: Some(item.class.clone()),
+            volume_attributes_class_name: item.attributes_class.clone(),
+            access_modes: Some(item.access_modes.clone()),
+            volume_mode: Some(item.volume_mode.clone()),
+            resources: Some(VolumeResourceRequirements {
+                requests: Some([("storage".to_owned(), Quantity(request))].into()),
+                limits: None,
+            }),
+            data_source: Some(TypedLocalObjectReference {
+                api_group: Some(SNAPSHOT_GROUP.to_owned()),
+                kind: "VolumeSnapshot".to_owned(),
+                name: snapshot,
+            }),
+            ..Default::default()
+        }),
+        status: None,
     }
-    json!({
-        "apiVersion": "v1",
-        "kind": "PersistentVolumeClaim",
-        "metadata": { "namespace": namespace, "name": name, "labels": labels, "annotations": annotations },
-        "spec": spec,
-    })
 }
 
-/// The VolumeSnapshots that claims name as their sources, and their contents.
+/// The VolumeSnapshots that claims name as their sources, and their contents. They are custom
+/// resources, for which `k8s-openapi` has no types.
 fn snapshots(options: &Options, claims: &Claims<'_>) -> Vec<Value> {
     let version = format!("{SNAPSHOT_GROUP}/v1");
     let labels = json!({ "app.kubernetes.io/managed-by": "kubectl-ashlar" });
     let mut objects = Vec::new();
     for (item, claim) in claims {
-        let name = &claim["spec"]["dataSource"]["name"];
-        let namespace = &claim["metadata"]["namespace"];
+        let (namespace, name) = (namespace(claim), source_name(claim));
         objects.push(json!({
             "apiVersion": version,
             "kind": "VolumeSnapshotContent",
@@ -117,32 +146,29 @@ fn snapshots(options: &Options, claims: &Claims<'_>) -> Vec<Value> {
     objects
 }
 
-fn create_namespaces(cluster: &Cluster<'_>, claims: &[Value]) -> Result<()> {
-    let existing = cluster.list(&["namespaces"])?;
-    let wanted = claims.iter().map(|c| text(&c["metadata"]["namespace"]));
-    let mut missing: BTreeSet<_> = wanted.collect();
-    missing.retain(|wanted| !existing.iter().any(|other| name(other) == *wanted));
-    let object = |n| json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": n } });
-    cluster.send(&["create"], &Vec::from_iter(missing.iter().map(object)))
+fn create_namespaces(cluster: &Cluster<'_>, claims: &[PersistentVolumeClaim]) -> Result<()> {
+    let existing = cluster.names("namespaces")?;
+    let wanted: BTreeSet<_> = claims.iter().map(|c| namespace(c).to_owned()).collect();
+    let missing = wanted.difference(&existing).map(|name| {
+        let mut namespace = Namespace::default();
+        namespace.metadata.name = Some(name.clone());
+        namespace
+    });
+    cluster.send(&["create"], &Vec::from_iter(missing))
 }
 
 fn claims<'a>(cluster: &Cluster<'_>, plan: &'a Plan) -> Result<Claims<'a>> {
-    let all = cluster.list(&["persistentvolumeclaims"])?.into_iter();
-    let mut all: BTreeMap<_, _> = all.map(|claim| (full_name(&claim), claim)).collect();
+    let mut all = cluster.claims()?;
     let find = |item: &'a Item| {
-        let is_ours = |claim: &Value| {
-            text(&claim["metadata"]["annotations"][BACKUP_ANNOTATION]) == item.backup.id
-                && text(&claim["spec"]["dataSource"]["name"]).starts_with("ashlar-restore-")
+        let is_ours = |claim: &PersistentVolumeClaim| {
+            annotation(claim, BACKUP_ANNOTATION) == Some(&item.backup.id)
+                && source_name(claim).is_some_and(|name| name.starts_with("ashlar-restore-"))
         };
         let claim = all.remove(&item.target).filter(is_ours);
         let gone = format!("claim {} was deleted or replaced meanwhile", item.target);
         Ok((item, claim.ok_or(CliError::conflict(gone))?))
     };
     plan.items.iter().map(find).collect()
-}
-
-fn is_bound(claim: &Value) -> bool {
-    claim["status"]["phase"] == "Bound"
 }
 
 /// Waits until all claims are bound, and returns them.
@@ -188,22 +214,25 @@ fn select_nodes(
 ) -> Result<()> {
     let mut waiting = Vec::new();
     for (item, claim) in pending {
-        let class = plan.classes.iter().find(|class| name(class) == item.class);
-        let class = class.filter(|class| class["volumeBindingMode"] == "WaitForFirstConsumer");
-        if claim["metadata"]["annotations"][SELECTED_NODE].is_null() {
+        let class = plan.classes.iter().find(|&class| name(class) == item.class);
+        let class =
+            class.filter(|c| c.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer"));
+        if annotation(claim, SELECTED_NODE).is_none() {
             waiting.extend(class.map(|class| (class, claim)));
         }
     }
     if waiting.is_empty() {
         return Ok(());
     }
-    let (mut nodes, drivers) = (cluster.list(&["nodes"])?, cluster.list(&["csinodes"])?);
+    let mut nodes: Vec<Node> = cluster.list(&["nodes"])?;
+    let drivers: Vec<CSINode> = cluster.list(&["csinodes"])?;
     nodes.retain(|node| {
-        let own = drivers.iter().filter(|d| name(d) == name(node));
-        let mut own = own.flat_map(|d| array(&d["spec"]["drivers"]));
-        node["spec"]["unschedulable"] != true && own.any(|d| text(&d["name"]) == options.driver)
+        let own = drivers.iter().filter(|&d| name(d) == name(node));
+        let mut own = own.flat_map(|d| &d.spec.drivers);
+        let is_cordoned = node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true);
+        !is_cordoned && own.any(|d| d.name == options.driver)
     });
-    let mut by_node = BTreeMap::<&str, Vec<Value>>::new();
+    let mut by_node = BTreeMap::<&str, Vec<_>>::new();
     for (class, claim) in waiting {
         let allowed: Vec<_> = nodes.iter().filter(|n| is_allowed(class, n)).collect();
         if allowed.is_empty() {
@@ -214,7 +243,7 @@ fn select_nodes(
             ));
         }
         let node = name(allowed[*turn % allowed.len()]);
-        by_node.entry(node).or_default().push(claim.clone());
+        by_node.entry(node).or_default().push(claim);
         *turn += 1;
     }
     for (node, claims) in by_node {
@@ -227,33 +256,104 @@ fn select_nodes(
     Ok(())
 }
 
-fn is_allowed(class: &Value, node: &Value) -> bool {
-    let holds =
-        |e: &Value| array(&e["values"]).contains(&node["metadata"]["labels"][text(&e["key"])]);
-    let terms = array(&class["allowedTopologies"]);
-    terms.is_empty() || (terms.iter()).any(|t| array(&t["matchLabelExpressions"]).iter().all(holds))
+fn is_allowed(class: &StorageClass, node: &Node) -> bool {
+    let label = |key: &str| node.metadata.labels.as_ref()?.get(key);
+    let holds = |e: &TopologySelectorLabelRequirement| {
+        label(&e.key).is_some_and(|value| e.values.contains(value))
+    };
+    let matches = |t: &TopologySelectorTerm| t.match_label_expressions.iter().flatten().all(holds);
+    let terms = class.allowed_topologies.as_deref().unwrap_or_default();
+    terms.is_empty() || terms.iter().any(matches)
 }
 
 /// Shows the bytes that each claim's volume has, and the last warning about the claim.
 fn report(cluster: &Cluster<'_>, pending: &Claims<'_>) -> Result<()> {
     // The restore does not depend on either.
-    let volumes: Vec<Value> = cluster.ashlar(&["volume", "list"]).unwrap_or_default();
+    let volumes: Vec<Volume> = cluster.ashlar(&["volume", "list"]).unwrap_or_default();
     let events = cluster.list(&["events", "--field-selector=type=Warning"]);
-    let events = events.unwrap_or_default();
+    let events: Vec<Event> = events.unwrap_or_default();
     for (item, claim) in pending {
-        let uid = text(&claim["metadata"]["uid"]);
-        let volume = volumes.iter().find(|v| text(&v["name"]).ends_with(uid));
-        let written = volume.and_then(|v| {
-            v["used_bytes"]
-                .as_u64()?
-                .checked_div(v["replicas"].as_u64()?)
-        });
+        let uid = claim.metadata.uid.as_deref().unwrap_or_default();
+        let volume = volumes.iter().find(|v| v.name.ends_with(uid));
+        let written = volume.and_then(|v| v.used_bytes?.checked_div(v.replicas));
         let written = written.unwrap_or(0).min(item.data_bytes());
         let [written, total] = [written, item.data_bytes()].map(size::format);
-        let own = events.iter().filter(|e| e["involvedObject"]["uid"] == uid);
-        let last = own.max_by_key(|e| text(&e["lastTimestamp"]));
-        let warning = last.map_or_else(String::new, |e| format!("; {}", text(&e["message"])));
+        let is_own = |e: &&Event| e.involved_object.uid.as_deref() == Some(uid);
+        let last = events
+            .iter()
+            .filter(is_own)
+            .max_by_key(|e| &e.last_timestamp);
+        let message = last.map(|e| e.message.as_deref().unwrap_or_default());
+        let warning = message.map_or_else(String::new, |message| format!("; {message}"));
         say(&format!("{}: {written} of {total}{warning}", item.target))?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use serde_json::from_value;
+
+    use super::super::backups::Backup;
+    use super::*;
+
+    #[test]
+    fn a_claim_has_only_the_fields_of_its_plan() {
+        let item = Item {
+            target: "shop/data".to_owned(),
+            backup: Backup {
+                id: "b1".to_owned(),
+                size_bytes: 1 << 30,
+                labels: [(format!("{CLAIM_LABEL_PREFIX}team"), "a".to_owned())].into(),
+                ..Backup::default()
+            },
+            is_resumed: false,
+            class: "plain".to_owned(),
+            attributes_class: Some("fast".to_owned()),
+            access_modes: vec!["ReadWriteOnce".to_owned()],
+            volume_mode: "Block".to_owned(),
+        };
+        let claim = claim(&item, &Plan::default());
+        let snapshot = source_name(&claim).unwrap();
+        let expected = json!({
+            "apiVersion": "v1",
+            "kind": "PersistentVolumeClaim",
+            "metadata": {
+                "namespace": "shop",
+                "name": "data",
+                "labels": { "team": "a" },
+                "annotations": { BACKUP_ANNOTATION: "b1", UNTIL_ANNOTATION: "0" },
+            },
+            "spec": {
+                "storageClassName": "plain",
+                "volumeAttributesClassName": "fast",
+                "accessModes": ["ReadWriteOnce"],
+                "volumeMode": "Block",
+                "resources": { "requests": { "storage": "1Gi" } },
+                "dataSource": { "apiGroup": SNAPSHOT_GROUP, "kind": "VolumeSnapshot", "name": snapshot },
+            },
+        });
+        assert_eq!(json!(claim), expected);
+    }
+
+    #[test]
+    fn a_node_must_match_all_expressions_of_one_topology() {
+        let is = |key: &str, value: &str| json!({ "key": key, "values": [value] });
+        let class = from_value(json!({ "allowedTopologies": [
+            { "matchLabelExpressions": [is("zone", "a"), is("rack", "1")] },
+            { "matchLabelExpressions": [is("zone", "b")] },
+        ]}));
+        let class = class.unwrap();
+        for (labels, expected) in [
+            (json!({ "zone": "a", "rack": "1" }), true),
+            (json!({ "zone": "a" }), false),
+            (json!({ "zone": "b" }), true),
+            (Value::Null, false),
+        ] {
+            let node = from_value(json!({ "metadata": { "labels": labels } })).unwrap();
+            assert_eq!(is_allowed(&class, &node), expected, "{labels}");
+            assert!(is_allowed(&StorageClass::default(), &node));
+        }
+    }
 }

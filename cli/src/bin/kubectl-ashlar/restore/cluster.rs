@@ -1,12 +1,17 @@
 //! Requests to Kubernetes and to Ashlar, both through kubectl.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
 use ashlar_cli::unstable::error::{CliError, Context as _, Result};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 
+use super::objects::{name, namespace};
 use crate::Arguments;
 use crate::pod::Pod;
 
@@ -15,25 +20,15 @@ pub struct Cluster<'a> {
     pod: Pod<'a>,
 }
 
-/// A string of an object; empty if it is absent.
-pub fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
+#[derive(Deserialize)]
+struct List<T> {
+    items: Option<Vec<T>>,
 }
 
-/// The items of an array; none if it is absent.
-pub fn array(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
-}
-
-/// An object's name.
-pub fn name(object: &Value) -> &str {
-    text(&object["metadata"]["name"])
-}
-
-/// An object's `NAMESPACE/NAME`.
-pub fn full_name(object: &Value) -> String {
-    let namespace = text(&object["metadata"]["namespace"]);
-    format!("{namespace}/{}", name(object))
+/// An object of any kind and version.
+#[derive(Deserialize)]
+struct Object {
+    metadata: ObjectMeta,
 }
 
 /// Runs kubectl, and returns its output. `verb` is for errors.
@@ -74,13 +69,29 @@ impl<'a> Cluster<'a> {
     }
 
     /// The objects of a kind in all namespaces. `kind` may be followed by options.
-    pub fn list(&self, kind: &[&str]) -> Result<Vec<Value>> {
+    pub fn list<T: DeserializeOwned>(&self, kind: &[&str]) -> Result<Vec<T>> {
         let words = [&["get", "--all-namespaces", "--output=json"], kind].concat();
-        Ok(array(&parse::<Value>(&self.kubectl(&words, b"")?)?["items"]).to_vec())
+        let list: List<T> = parse(&self.kubectl(&words, b"")?)?;
+        Ok(list.items.unwrap_or_default())
+    }
+
+    /// The names of the objects of a kind. Unlike a type of `k8s-openapi`, this accepts custom
+    /// resources and beta versions.
+    pub fn names(&self, kind: &str) -> Result<BTreeSet<String>> {
+        let objects = self.list::<Object>(&[kind])?.into_iter();
+        Ok(objects.filter_map(|object| object.metadata.name).collect())
+    }
+
+    /// All claims, by `NAMESPACE/NAME`. They lack the fields that `k8s-openapi` does not know, so
+    /// they must never be applied or replaced.
+    pub fn claims(&self) -> Result<BTreeMap<String, PersistentVolumeClaim>> {
+        let claims = self.list(&["persistentvolumeclaims"])?.into_iter();
+        let keyed = |claim| (format!("{}/{}", namespace(&claim), name(&claim)), claim);
+        Ok(claims.map(keyed).collect())
     }
 
     /// Runs a kubectl command on objects, unless there are none.
-    pub fn send(&self, command: &[&str], objects: &[Value]) -> Result<()> {
+    pub fn send(&self, command: &[&str], objects: &[impl Serialize]) -> Result<()> {
         if objects.is_empty() {
             return Ok(());
         }

@@ -6,6 +6,7 @@
 mod apply;
 mod backups;
 mod cluster;
+mod objects;
 mod plan;
 
 use std::io::{self, IsTerminal as _};

@@ -9,11 +9,13 @@ use ashlar_proto::backup_request::MEASURED_MAX;
 use ashlar_proto::class_schedule::BACKUP_LABEL;
 use ashlar_proto::labels;
 use comfy_table::{Table, presets};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::storage::v1::StorageClass;
 use serde::Deserialize;
-use serde_json::Value;
 
 use super::backups::{self, Backup, History};
-use super::cluster::{Cluster, full_name, name, text};
+use super::cluster::Cluster;
+use super::objects::{annotation, class_name, name, parameter};
 use super::{Options, format_time, is_named};
 
 /// On a claim until its restore has ended: the backup's id.
@@ -27,7 +29,7 @@ pub struct Plan {
     /// See [`UNTIL_ANNOTATION`].
     pub until_unix_ms: u64,
     /// The driver's StorageClasses.
-    pub classes: Vec<Value>,
+    pub classes: Vec<StorageClass>,
     /// Reasons not to start.
     pub problems: Vec<String>,
     notes: Vec<String>,
@@ -64,10 +66,6 @@ fn mapped<'a>(map: &'a [(String, String)], old: &'a str) -> &'a str {
 fn target(options: &Options, claim: &str) -> String {
     let (namespace, name) = claim.split_once('/').unwrap_or_default();
     format!("{}/{name}", mapped(&options.map_namespace, namespace))
-}
-
-fn annotation<'a>(claim: &'a Value, key: &str) -> Option<&'a str> {
-    claim["metadata"]["annotations"][key].as_str()
 }
 
 /// The backups of the claims that the options select.
@@ -120,9 +118,8 @@ impl Plan {
             classes: cluster.list(&["storageclasses"])?,
             ..Self::default()
         };
-        (plan.classes).retain(|class| text(&class["provisioner"]) == options.driver);
-        let claims = cluster.list(&["persistentvolumeclaims"])?.into_iter();
-        let claims = claims.map(|claim| (full_name(&claim), claim)).collect();
+        (plan.classes).retain(|class| class.provisioner == options.driver);
+        let claims = cluster.claims()?;
         plan.add_items(options, select(options, &history.backups)?, &claims)?;
         if !plan.items.is_empty() {
             plan.check_kubernetes(cluster);
@@ -137,7 +134,7 @@ impl Plan {
         &mut self,
         options: &Options,
         mut backups: Vec<&Backup>,
-        claims: &BTreeMap<String, Value>,
+        claims: &BTreeMap<String, PersistentVolumeClaim>,
     ) -> Result<()> {
         let existing = |backup: &Backup| claims.get(&target(options, &backup.claim));
         let begun = |backup: &Backup| annotation(existing(backup)?, BACKUP_ANNOTATION);
@@ -198,11 +195,16 @@ impl Plan {
         Ok(())
     }
 
-    fn item(&mut self, options: &Options, backup: &Backup, existing: Option<&Value>) -> Item {
+    fn item(
+        &mut self,
+        options: &Options,
+        backup: &Backup,
+        existing: Option<&PersistentVolumeClaim>,
+    ) -> Item {
         let (claim, label) = (&backup.claim, |key: &str| backup.labels.get(key).cloned());
         let is_share = label("csi.ashlar.io/shareServer").is_some();
         let class = match existing {
-            Some(existing) => Ok(text(&existing["spec"]["storageClassName"]).to_owned()),
+            Some(existing) => Ok(class_name(existing).unwrap_or_default().to_owned()),
             None => self.class(options, backup),
         };
         let class = class.unwrap_or_else(|problem| {
@@ -234,8 +236,9 @@ impl Plan {
 
     /// The recorded class, or else the one that fits the backup's labels best.
     fn class(&mut self, options: &Options, backup: &Backup) -> std::result::Result<String, String> {
-        let fits =
-            |class: &&Value| (class["parameters"]["encryption"] == "luks2") == backup.encrypted;
+        let fits = |class: &&StorageClass| {
+            (parameter(class, "encryption") == Some("luks2")) == backup.encrypted
+        };
         let encryption = if backup.encrypted { "with" } else { "without" };
         let recorded = backup.labels.get(labels::CLAIM_CLASS);
         let (named, option) = match recorded {
@@ -244,7 +247,7 @@ impl Plan {
         };
         let mut fitting = self.classes.iter().filter(fits);
         if let Some(named) = named {
-            let found = fitting.find(|class| name(class) == named);
+            let found = fitting.find(|&class| name(class) == named);
             return found.map(|_| named.to_owned()).ok_or_else(|| {
                 format!(
                     "{} has no StorageClass {named} {encryption} encryption; create it, or name \
@@ -255,12 +258,11 @@ impl Plan {
         }
         let schedule = backup.labels.get(BACKUP_LABEL);
         let cron = schedule.and_then(|schedule| schedule.split(';').next());
-        let score = |class: &Value| {
-            let parameters = &class["parameters"];
+        let score = |class: &StorageClass| {
             let default = annotation(class, "storageclass.kubernetes.io/is-default-class");
             (
-                parameters["backupSchedule"].as_str().map(str::trim) == cron,
-                (parameters["pool"].as_str()).is_none_or(|pool| pool == backup.pool),
+                parameter(class, "backupSchedule").map(str::trim) == cron,
+                parameter(class, "pool").is_none_or(|pool| pool == backup.pool),
                 default == Some("true"),
             )
         };
@@ -277,18 +279,17 @@ impl Plan {
     }
 
     fn check_kubernetes(&mut self, cluster: &Cluster<'_>) {
-        if let Err(why) = cluster.list(&["volumesnapshotcontents.snapshot.storage.k8s.io"]) {
+        if let Err(why) = cluster.names("volumesnapshotcontents.snapshot.storage.k8s.io") {
             let hint = "install the snapshot controller, and set the chart's snapshots.enabled";
             self.problems.push(format!("{why}; {hint}"));
         }
         if self.items.iter().all(|i| i.attributes_class.is_none()) {
             return;
         }
-        // Kubernetes before 1.34 lacks the kind.
-        let known = cluster.list(&["volumeattributesclasses"]);
-        let known = known.unwrap_or_default();
+        // Kubernetes before 1.34 lacks the kind, or has it in beta.
+        let known = cluster.names("volumeattributesclasses").unwrap_or_default();
         for item in &mut self.items {
-            let is_missing = |class: &mut String| !known.iter().any(|c| name(c) == class.as_str());
+            let is_missing = |class: &mut String| !known.contains(class);
             if let Some(class) = item.attributes_class.take_if(is_missing) {
                 let note = format!("{} loses its VolumeAttributesClass {class}", item.target);
                 self.notes.push(note + ", which does not exist");
@@ -313,11 +314,10 @@ impl Plan {
         // Of all replicas, by pool: the data, and the sizes.
         let mut needs = vec![(0, 0); pools.len()];
         for item in self.items.iter().filter(|item| !item.is_resumed) {
-            let Some(class) = self.classes.iter().find(|c| name(c) == item.class) else {
+            let Some(class) = self.classes.iter().find(|&c| name(c) == item.class) else {
                 continue;
             };
-            let parameters = &class["parameters"];
-            let at = match parameters["pool"].as_str() {
+            let at = match parameter(class, "pool") {
                 Some(named) => pools.iter().position(|pool| pool.name == named),
                 None => (pools.len() == 1).then_some(0),
             };
@@ -326,7 +326,7 @@ impl Plan {
                 self.problems.push(format!("{}: {problem}", item.target));
                 continue;
             };
-            let replicas = text(&parameters["replicas"]).parse();
+            let replicas = parameter(class, "replicas").unwrap_or_default().parse();
             let replicas: u64 = replicas.unwrap_or(pools[at].replicas);
             needs[at].0 += item.data_bytes() * replicas;
             needs[at].1 += item.backup.size_bytes * replicas;
@@ -388,6 +388,7 @@ impl fmt::Display for Plan {
 }
 
 #[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use clap::Parser as _;
     use serde_json::json;
@@ -396,7 +397,10 @@ mod tests {
 
     #[test]
     fn a_backup_without_a_record_gets_the_class_and_modes_that_its_labels_suggest() {
-        let class = |name: &str, parameters| json!({ "metadata": { "name": name }, "parameters": parameters });
+        let class = |name: &str, parameters| {
+            let class = json!({ "metadata": { "name": name }, "parameters": parameters });
+            serde_json::from_value(class).unwrap()
+        };
         let mut plan = Plan {
             classes: vec![
                 class("plain", json!({})),
