@@ -9,6 +9,7 @@
 
 pub mod client;
 pub mod cluster;
+mod executor;
 mod faults;
 pub mod frame;
 pub mod history;

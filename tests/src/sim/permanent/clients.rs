@@ -19,11 +19,11 @@ use nbd_client::client::{
 use nbd_client::engine::{SessionCommand, SessionConfig, SessionEvent, SnapshotSource};
 use tokio::sync::mpsc;
 
-use super::executor::Process;
 use super::network::Network;
 use super::world::World;
 use crate::sim::client::{Client, ClientState, LinkState, client_id};
 use crate::sim::cluster::FIRST_CLIENT;
+use crate::sim::executor::Process;
 use crate::sim::node;
 use crate::sim::scenarios::multi_attach;
 

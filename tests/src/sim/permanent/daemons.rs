@@ -16,8 +16,8 @@ use storage_daemon::engine::AdminReply;
 use tokio::sync::watch;
 
 use super::clients::Launcher;
-use super::executor::Process;
 use super::world::World;
+use crate::sim::executor::Process;
 use crate::sim::metadata::{disk_id, node_of};
 use crate::sim::node::NodeState;
 

@@ -15,7 +15,6 @@
 mod clients;
 mod copies;
 mod daemons;
-mod executor;
 mod faults;
 mod ledger;
 mod network;

@@ -15,7 +15,7 @@ use tokio::io::DuplexStream;
 use tokio::sync::{mpsc, watch};
 use tonic::transport::Endpoint;
 
-use super::executor::Spawner;
+use crate::sim::executor::Spawner;
 
 /// The bytes that a connection buffers in each direction.
 const PIPE_BYTES: usize = 1 << 20;

@@ -18,11 +18,11 @@ use tonic::{Code, Response, Status};
 
 use super::clients::{Attachment, Launcher};
 use super::daemons::Daemon;
-use super::executor::{Executor, Process};
 use super::objects::Object;
 use super::plan::{FaultKind, Plan};
 use crate::sim::cluster::external::Upcall;
 use crate::sim::cluster::{Cluster, Setup, Trace};
+use crate::sim::executor::{Executor, Process};
 use crate::sim::metadata::{CLUSTER, Shape, node_id, node_of};
 use crate::sim::node::{Backend, DISK_BYTES};
 use crate::sim::run::healthy;
