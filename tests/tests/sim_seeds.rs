@@ -8,6 +8,8 @@ use ashlar_tests::sim::mirror::{self, Mistake};
 use ashlar_tests::sim::run::{self, Options, World};
 use ashlar_tests::sim::seeds::{self, Summary};
 
+ashlar_platform::override_clock_gettime!();
+
 /// Seeds that are others each day.
 const VARYING: u64 = 2_000;
 /// Other tests run at the same time.

@@ -8,6 +8,7 @@
 //! - The state lock is never held across an await.
 
 pub(crate) mod fault;
+pub(crate) mod log;
 mod outbox;
 pub(crate) mod peers;
 mod read_barrier;
@@ -15,7 +16,7 @@ pub(crate) mod role;
 pub(crate) mod survey;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
+use std::future::{Future, ready};
 use std::pin::Pin;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -23,6 +24,7 @@ use std::time::Duration;
 use ashlar_platform::level;
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::unstable::upgrade::FINISH_UPGRADE;
+use futures::TryFutureExt as _;
 use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{LinearizableReadError, RaftError};
@@ -30,6 +32,7 @@ use tokio::sync::{Mutex, watch};
 use tonic::Status;
 
 use self::fault::{Fault, Unconfirmed, no_quorum, write_fault};
+use self::log::Log;
 use self::outbox::Outbox;
 use self::read_barrier::ReadBarrier;
 use self::role::Role;
@@ -76,7 +79,7 @@ pub(crate) struct Startup {
 /// This member's handle to the replicated log and state.
 pub struct Consensus {
     id: MemberId,
-    raft: Raft,
+    log: Log,
     shared: Shared,
     role: watch::Receiver<Role>,
     startup: Startup,
@@ -90,14 +93,14 @@ pub struct Consensus {
 impl Consensus {
     pub fn new(
         id: MemberId,
-        raft: Raft,
+        log: impl Into<Log>,
         shared: Shared,
         role: watch::Receiver<Role>,
         startup: Startup,
     ) -> Self {
         Self {
             id,
-            raft,
+            log: log.into(),
             shared,
             role,
             startup,
@@ -143,7 +146,10 @@ impl Consensus {
 
     /// The openraft handle, for membership changes and shutdown. Commands use [`Self::propose`].
     pub fn raft(&self) -> &Raft {
-        &self.raft
+        match &self.log {
+            Log::Raft(raft) => raft,
+            Log::Immediate(_) => unreachable!("a simulated leader runs nothing that needs Raft"),
+        }
     }
 
     /// Held throughout every membership change. A change has two steps, and openraft rejects the
@@ -193,15 +199,17 @@ impl Consensus {
         let actions = notable::describe(&self.state(), &proposal.mutation, unix_ms());
         let measured = metrics::Proposal::begin();
         // Boxed, so that openraft's large future is not part of every caller's.
-        let write: Pin<Box<dyn Future<Output = _> + Send + '_>> =
-            Box::pin(self.raft.client_write(command));
+        let write: Pin<Box<dyn Future<Output = _> + Send + '_>> = match &self.log {
+            Log::Raft(raft) => Box::pin(raft.client_write(command).map_ok(|written| written.data)),
+            Log::Immediate(log) => Box::pin(ready(Ok(Some(log.commit(&self.shared, command))))),
+        };
         let (outcome, answer) = match tokio::time::timeout(QUORUM_TIMEOUT, write).await {
             Err(_) => (Outcome::NoMajority, Err(no_quorum().into())),
             Ok(Err(error)) => match write_fault(error) {
                 Fault::NotLeader => (Outcome::NotLeader, Err(Fault::NotLeader)),
                 fault => (Outcome::Failed, Err(fault)),
             },
-            Ok(Ok(written)) => match written.data {
+            Ok(Ok(response)) => match response {
                 Some(Ok(answer)) => (Outcome::Committed, Ok(answer)),
                 Some(Err(refusal)) => (Outcome::Refused, Err(refusal.into())),
                 None => {
@@ -242,7 +250,10 @@ impl Consensus {
     }
 
     async fn confirm_leadership(&self) -> Result<(), Unconfirmed> {
-        match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
+        let Log::Raft(raft) = &self.log else {
+            return Ok(());
+        };
+        match raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(_) => Ok(()),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
                 Err(Unconfirmed::NotLeader)
@@ -256,7 +267,7 @@ impl Consensus {
 
     /// Members and leadership as this member sees them.
     pub fn cluster(&self) -> pb::Cluster {
-        let metrics = self.raft.metrics();
+        let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
@@ -295,7 +306,7 @@ impl Consensus {
 
     /// Time since each other member responded to this leader. `None`: not in this term.
     pub fn member_silence(&self) -> BTreeMap<u64, Option<Duration>> {
-        let metrics = self.raft.metrics();
+        let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
         let heard = metrics.heartbeat.iter().flatten();
         let others = heard.filter(|(id, _)| **id != self.id);
@@ -352,7 +363,7 @@ impl Consensus {
         successors.retain(|m| m.voter && m.id != self.id);
         successors.sort_by_key(|m| self.survey().unfitness(m.id));
         for member in successors {
-            if let Err(error) = self.raft.trigger().transfer_leader(member.id).await {
+            if let Err(error) = self.raft().trigger().transfer_leader(member.id).await {
                 tracing::warn!(%error, "cannot transfer the leadership");
                 return;
             }

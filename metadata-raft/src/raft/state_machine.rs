@@ -21,7 +21,7 @@ use tokio::sync::{broadcast, watch};
 
 use super::snapshot_file::{self, SnapshotDirectory, SnapshotHandle};
 use super::types::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
-use crate::model::{Change, Command, Operation, Proposal, State};
+use crate::model::{self, Change, Command, Operation, Proposal, Response, State};
 
 type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotHandle>;
 
@@ -64,6 +64,35 @@ impl std::ops::Deref for StateGuard<'_> {
 }
 
 impl Shared {
+    fn new(applied: Applied, changes_queue: usize) -> Self {
+        Self {
+            applied: Arc::new(RwLock::new(applied)),
+            changes: broadcast::channel(changes_queue).0,
+            ahead: broadcast::channel(AHEAD_QUEUE).0,
+            progress: watch::Sender::new(()),
+            stop_reason: Arc::default(),
+        }
+    }
+
+    /// A state that only [`Self::apply`] changes. No watch stream needs its list of changes.
+    pub(crate) fn without_raft(state: State) -> Self {
+        let applied = Applied {
+            state,
+            ..Applied::default()
+        };
+        Self::new(applied, 1)
+    }
+
+    /// Applies a command to a state [without Raft](Self::without_raft).
+    pub(crate) fn apply(&self, command: &Command) -> Response {
+        let mut applied = self.write();
+        let response = model::apply(&mut applied.state, command);
+        let changes = applied.state.take_changes();
+        drop(applied);
+        self.publish(changes);
+        response
+    }
+
     /// The state as applied by this member. Never hold it across an await.
     pub fn state(&self) -> StateGuard<'_> {
         StateGuard(self.applied.read().unwrap_or_else(PoisonError::into_inner))
@@ -178,15 +207,8 @@ impl StateMachine {
             };
             current = Some((meta, handle));
         }
-        let shared = Shared {
-            applied: Arc::new(RwLock::new(applied)),
-            changes: broadcast::channel(CHANGES_QUEUE).0,
-            ahead: broadcast::channel(AHEAD_QUEUE).0,
-            progress: watch::Sender::new(()),
-            stop_reason: Arc::default(),
-        };
         Ok(Self {
-            shared,
+            shared: Shared::new(applied, CHANGES_QUEUE),
             directory,
             current: Arc::new(RwLock::new(current)),
         })

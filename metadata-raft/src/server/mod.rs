@@ -17,6 +17,7 @@ mod rejoin;
 mod role_tracker;
 #[doc(hidden)]
 pub mod simulated;
+pub(crate) mod simulated_leader;
 #[cfg(test)]
 mod tests;
 

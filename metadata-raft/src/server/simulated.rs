@@ -23,6 +23,7 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{BasicNode, LogState, OptionalSend, RaftLogReader, ServerState};
 use tokio::sync::watch;
 
+use crate::consensus::log::Log;
 use crate::consensus::peers::Peers;
 use crate::consensus::role::Role;
 use crate::consensus::{Consensus, Startup};
@@ -46,7 +47,7 @@ const ID: MemberId = 1;
 const ADDRESS: &str = "127.0.0.1:1";
 
 /// No simulation lasts long enough for a replica to follow its client.
-const LOCAL_AFTER: Duration = Duration::from_secs(24 * 3600);
+pub(super) const LOCAL_AFTER: Duration = Duration::from_secs(24 * 3600);
 
 /// A metadata cluster that always has its quorum.
 pub struct SimulatedMember {
@@ -102,28 +103,11 @@ impl SimulatedMember {
             ..Role::default()
         });
         self.term += 1;
-        self.role = watch::Sender::new(Role {
-            leader: Some((ID, ADDRESS.to_owned())),
-            leading_term: Some(self.term),
-            in_touch: true,
-            ..Role::default()
-        });
-        let startup = Startup {
-            to_recover: false,
-            had_empty_log: false,
-        };
-        let consensus = Consensus::new(
-            ID,
-            self.raft.clone(),
-            self.shared.clone(),
-            self.role.subscribe(),
-            startup,
-        );
-        let tickets = TicketIssuer::new(TicketTimes::default());
-        let cx = Context::new(consensus, Peers::new(None), tickets, replace_after);
+        let log = Log::Raft(self.raft.clone());
+        let (cx, role) = begin_term(log, self.shared.clone(), self.term, replace_after);
+        self.role = role;
         cx.volume_numbers
             .get_or_init(|| self.volume_numbers.clone());
-        cx.leader.liveness().begin(Instant::now());
         let reconcilers: Vec<BoxFuture<'static, ()>> = vec![
             Box::pin(keep_looking(cx.clone())),
             Box::pin(rebuild::run(cx.clone())),
@@ -144,8 +128,32 @@ impl SimulatedMember {
     }
 }
 
+/// The components of a member that leads from now on, and the sender of its role.
+pub(super) fn begin_term(
+    log: Log,
+    shared: Shared,
+    term: u64,
+    replace_after: Duration,
+) -> (Arc<Context>, watch::Sender<Role>) {
+    let role = watch::Sender::new(Role {
+        leader: Some((ID, ADDRESS.to_owned())),
+        leading_term: Some(term),
+        in_touch: true,
+        ..Role::default()
+    });
+    let startup = Startup {
+        to_recover: false,
+        had_empty_log: false,
+    };
+    let consensus = Consensus::new(ID, log, shared, role.subscribe(), startup);
+    let tickets = TicketIssuer::new(TicketTimes::default());
+    let cx = Context::new(consensus, Peers::new(None), tickets, replace_after);
+    cx.leader.liveness().begin(Instant::now());
+    (cx, role)
+}
+
 /// Shows liveness that the process has not stalled, as `role_tracker` does.
-async fn keep_looking(cx: Arc<Context>) {
+pub(super) async fn keep_looking(cx: Arc<Context>) {
     while !cx.consensus.role().stopping {
         drop(cx.leader.liveness());
         tokio::time::sleep(LOOK_PERIOD).await;
@@ -157,7 +165,7 @@ fn other(error: impl std::fmt::Display) -> io::Error {
 }
 
 #[derive(Default)]
-struct Log {
+struct Stored {
     entries: BTreeMap<u64, Entry>,
     vote: Option<Vote>,
     purged: Option<LogId>,
@@ -165,10 +173,10 @@ struct Log {
 
 /// A Raft log whose writes complete at once. The production log has a flush thread.
 #[derive(Clone, Default)]
-struct MemoryLog(Arc<Mutex<Log>>);
+struct MemoryLog(Arc<Mutex<Stored>>);
 
 impl MemoryLog {
-    fn lock(&self) -> MutexGuard<'_, Log> {
+    fn lock(&self) -> MutexGuard<'_, Stored> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -104,6 +104,11 @@ impl Executor {
         Spawner { owner, spawned }
     }
 
+    /// Calls a function that creates timers.
+    pub fn enter<T>(&self, call: impl FnOnce() -> T) -> T {
+        self.process.enter(call)
+    }
+
     /// Whether another process has woken a future.
     pub fn has_work(&self) -> bool {
         self.tasks.iter().any(|task| task.woken.0.load(Relaxed))

@@ -8,6 +8,7 @@ use storage_daemon::format::SUPERBLOCK_OFFSETS;
 
 use super::client::{ClientState, Inbound};
 use super::cluster::{Cluster, Timer};
+use super::leadership::Loops;
 use super::metadata;
 use super::node::NodeState;
 use super::schedule::{CLIENT, Fault, MS, Schedule};
@@ -135,10 +136,13 @@ impl Cluster {
                 self.timer(gap, Timer::NewLeader);
             }
             Fault::MetadataBehind { duration } => {
+                if self.metadata_behind == 0 {
+                    self.metadata.follow();
+                }
                 self.metadata_behind += 1;
                 self.timer(duration, Timer::MetadataCatchesUp);
             }
-            Fault::ClockJump { ms } => self.metadata.clock_jumps(ms),
+            Fault::ClockJump { ms } => self.metadata.leadership.step_wall_clock(ms),
             Fault::Absence { duration } => {
                 if let Some(client) = self.clients.get_mut(&self.newest) {
                     client.absence = duration;
@@ -537,8 +541,10 @@ impl Cluster {
         self.metadata_down = 0;
         self.metadata_lossy = None;
         self.metadata_behind = 0;
-        self.metadata.follow();
-        self.metadata.all_in_service(self.setup.shape.nodes);
+        self.metadata.leadership.stop(Loops::Scrubs);
+        for number in 1..=self.setup.shape.nodes {
+            self.metadata.serve(number, Service::InUse);
+        }
         self.grow_up();
         self.cuts.clear();
         self.net.heal_all(self.now);

@@ -1,30 +1,37 @@
-//! The metadata cluster as its clients see it: the real state machine on two members, of which one leads.
+//! The metadata cluster as its clients see it: the production leader, and a member that lags.
 //!
-//! Consensus itself is not simulated (openraft has its own tests): there is one sequence of commands. The leader applies each
-//! at once and answers; the other member applies it later, and whoever watches there sees the past. When the leadership changes the
-//! follower has caught up, what the former leader had in memory is gone ([`super::leader`]), and the former leader goes on from a
-//! snapshot of the state. Delays, lost messages and lack of a majority are the cluster's business (`cluster.rs`).
+//! Consensus itself is not simulated: there is one sequence of commands. The leader applies each at
+//! once and responds. While the follower lags, a client that watches there sees the past. When the
+//! leadership changes, the follower catches up, and the next leader starts from a snapshot of that
+//! state. `cluster` adds delays, lost messages and the lack of a quorum.
 //!
 //! Invariant: after the same commands both members have the same state, to the byte.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
-use ashlar_platform::clock::Time;
 use ashlar_platform::level::{LEVEL, RELEASE};
 use ashlar_proto::ids::{
     ClientId, ClusterId, DiskId, Epoch, Incarnation, NodeId, PoolId, ReplicaState, Version,
     VolumeId,
 };
+use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::volume::VolumeView;
 use metadata_raft::model::{
     self, Answer, ChangeReplicas, Command, CreateVolume, Disk, FailureDomain, Node, OpenVolume,
-    Operation, Pool, PoolSpec, RequestKey, Response, State, Volume, view,
+    Operation, Part, Pool, PoolSpec, RequestKey, Response, Service, State, Volume, view,
 };
+use metadata_raft::raft::state_machine::StateGuard;
 use nbd_client::engine::{MetadataRequest, ScrubReport, SessionEvent};
 
-use super::leader::Leader;
+use super::leadership::{Leadership, Loops};
 use super::scenarios::snapshots::Snapshots;
+
+/// The capacity that every disk reports.
+pub(super) const CAPACITY_BYTES: u64 = 1 << 30;
+/// The leader's `--replace-after` where lost disks are replaced, and its default.
+const REPLACE_SOON: Duration = Duration::from_secs(3);
+const REPLACE_AFTER: Duration = Duration::from_secs(600);
 
 /// Shape of the cluster and its volume.
 #[derive(Clone, Copy, Debug)]
@@ -62,21 +69,14 @@ pub struct Ask {
 
 /// The service.
 pub struct Metadata {
-    /// Of the leader.
-    pub(super) state: State,
-    /// Of the other member.
+    pub(super) leadership: Leadership,
+    /// The state of the other member. To save time, it catches up only before a lag or an election.
     follower: State,
-    /// Commands that it has not applied yet.
-    behind: VecDeque<Command>,
     pub(super) volume: VolumeId,
     /// Whether clients are told of floors. Below feature level 3 they are not.
     pub(super) has_floors: bool,
-    /// What only the leader knows.
-    pub(super) leader: Leader,
-    /// The volume as it last was.
-    pub(super) deleted: Option<Arc<Volume>>,
-    /// By how much wall clocks are wrong.
-    pub(super) clock_offset_ms: i64,
+    /// The volume in the leader's state, or as it was last there.
+    latest: Option<Arc<Volume>>,
     requests: u64,
     /// Those of the volume.
     pub(super) snapshots: Snapshots,
@@ -143,17 +143,24 @@ impl Metadata {
         let _ = self.apply(migrate);
     }
 
-    /// A cluster with registered nodes and disks, and one volume of this identity.
-    pub fn new(shape: Shape, volume: VolumeId) -> Self {
+    /// A cluster with registered nodes and disks, and one volume of this identity. With `relocates`,
+    /// the leader moves replicas, and replaces offline disks in seconds.
+    pub fn new(shape: Shape, volume: VolumeId, relocates: bool) -> Self {
+        let replace_after = if relocates {
+            REPLACE_SOON
+        } else {
+            REPLACE_AFTER
+        };
+        let mut leadership = Leadership::new(replace_after);
+        if relocates {
+            leadership.start(Loops::Relocation);
+        }
         let mut this = Self {
-            state: State::new(),
+            leadership,
             follower: State::new(),
-            behind: VecDeque::new(),
             volume,
             has_floors: true,
-            leader: Leader::new(Time(0)),
-            deleted: None,
-            clock_offset_ms: 0,
+            latest: None,
             requests: 0,
             snapshots: Snapshots::default(),
             scrubs: Vec::new(),
@@ -226,56 +233,131 @@ impl Metadata {
 
     /// A majority has the command: the leader applies it.
     fn apply_next(&mut self, command: Command) -> Response {
-        let response = model::apply(&mut self.state, &command);
-        self.behind.push_back(command);
+        let response = self.leadership.leader.commit(command);
+        self.refresh();
         response
+    }
+
+    /// Follows every call that may commit a command.
+    fn refresh(&mut self) {
+        let volume = self.state().volume(self.volume).cloned();
+        self.latest = volume.or(self.latest.take());
+    }
+
+    /// The leader's state.
+    pub(super) fn state(&self) -> StateGuard<'_> {
+        self.leadership.leader.state()
     }
 
     /// The other member applies what it has not applied yet.
     pub(super) fn follow(&mut self) {
-        for command in self.behind.drain(..) {
+        for command in self.leadership.leader.take_committed() {
             // The leader has answered.
             let _ = model::apply(&mut self.follower, &command);
         }
     }
 
-    /// The other member leads from now on. What is wrong, if anything.
-    pub(super) fn change_leader(&mut self, now: Time) -> Result<(), String> {
+    /// Another member leads from now on. What is wrong, if anything.
+    pub(super) fn change_leader(&mut self) -> Result<(), String> {
         self.follow();
-        let image = image_of(&self.state)?;
+        let image = image_of(&self.state())?;
         if image != image_of(&self.follower)? {
             return Err("two metadata members differ after the same commands".to_owned());
         }
-        self.state = State::read_image(&mut &image[..]).map_err(|e| e.to_string())?;
-        std::mem::swap(&mut self.state, &mut self.follower);
-        self.leader = Leader::new(now);
+        let restored = State::read_image(&mut &image[..]).map_err(|e| e.to_string())?;
+        self.leadership.elect(restored);
         Ok(())
+    }
+
+    /// Runs the leader's reconcilers.
+    pub(super) fn reconcile(&mut self) {
+        self.leadership.run();
+        self.refresh();
+    }
+
+    /// The leader's response to a heartbeat.
+    pub(super) fn heartbeat(&mut self, request: pb::HeartbeatRequest) -> pb::HeartbeatResponse {
+        let leadership = &self.leadership;
+        let response = leadership.call(leadership.leader.heartbeat(request));
+        self.refresh();
+        response.expect("the leader accepts a heartbeat")
+    }
+
+    /// A daemon registers its disk, after a removal or with a new incarnation.
+    pub(super) fn register_disk(&mut self, number: u32, incarnation: Incarnation) {
+        let disk = disk_record(number, incarnation);
+        let request = self
+            .leadership
+            .leader
+            .register_disk(pb::RegisterDiskRequest {
+                disk_id: disk.id.to_vec(),
+                node_id: disk.node.to_vec(),
+                path: disk.path,
+                data_address: disk.data_address,
+                capacity_bytes: disk.capacity_bytes,
+                incarnation: incarnation.0,
+                ..pb::RegisterDiskRequest::default()
+            });
+        let response = self.leadership.call(request);
+        response.expect("the leader accepts a node's own disk");
+    }
+
+    /// An operator removes a disk. Returns false while replicas are on it.
+    pub(super) fn remove_disk(&mut self, number: u32) -> bool {
+        let request = self.leadership.leader.remove_disk(pb::RemoveDiskRequest {
+            disk_id: disk_id(number).to_vec(),
+            ..pb::RemoveDiskRequest::default()
+        });
+        self.leadership.call(request).is_ok()
+    }
+
+    /// An operator drains or uncordons a node. Returns whether that was accepted.
+    pub(super) fn serve(&mut self, number: u32, service: Service) -> bool {
+        if service == Service::InUse {
+            // A disk that was removed returns cordoned.
+            let part = Part::Disk(disk_id(number));
+            self.must(Operation::SetService { part, service });
+        }
+        let part = Part::Node(node_id(number));
+        self.apply(Operation::SetService { part, service }).is_ok()
+    }
+
+    /// Has a daemon leave the volume for an open, or else a revert. Returns whether that may go on.
+    pub(super) fn vacate(&mut self, opener: Option<&Ask>) -> bool {
+        let opener = opener.map(|ask| self.open_of(ask));
+        let is_vacated = self.leadership.vacate(self.volume, opener);
+        self.refresh();
+        is_vacated
+    }
+
+    /// Has a daemon open the detached volume and close it cleanly.
+    pub(super) fn await_closed(&mut self) {
+        self.leadership.leader.await_closed(self.volume);
     }
 
     /// The volume now, or as it was when it was deleted. Panics if it never existed.
     pub fn volume(&self) -> &Volume {
-        match self.state.volume(self.volume).or(self.deleted.as_ref()) {
-            Some(volume) => volume,
-            None => panic!("the simulated volume is gone"),
-        }
+        self.latest.as_ref().expect("the simulated volume exists")
     }
 
     /// The floor that applies to the volume's replica on a disk (R12).
     pub fn floor_of(&self, disk: DiskId) -> Version {
-        let floor = self.state.floors().of(self.volume);
+        let state = self.state();
+        let floor = state.floors().of(self.volume);
         floor.map_or(Version::ZERO, |floor| floor.of(disk))
     }
 
     /// The volume that the volume was cloned from.
-    pub fn origin(&self) -> Option<&Volume> {
-        self.state
+    pub fn origin(&self) -> Option<Arc<Volume>> {
+        self.state()
             .volume(super::scenarios::clones::ORIGIN)
-            .map(|v| &**v)
+            .cloned()
     }
 
     /// From now on the clone is the volume.
     pub(super) fn is_cloned(&mut self) {
         self.volume = VOLUME;
+        self.refresh();
     }
 
     /// Whether every replica is in sync.
@@ -286,17 +368,15 @@ impl Metadata {
     }
 
     /// The volume as its clients get it.
-    pub fn view(&self, now: Time) -> VolumeView {
-        self.view_of(&self.state, self.volume(), now)
+    pub fn view(&self) -> VolumeView {
+        self.view_of(&self.state(), self.volume())
     }
 
     /// As the member has it whose state that is.
-    fn view_of(&self, state: &State, volume: &Volume, now: Time) -> VolumeView {
+    fn view_of(&self, state: &State, volume: &Volume) -> VolumeView {
         let mut message = view::volume(state, volume);
         message.floor.take_if(|_| !self.has_floors);
-        let disks = view::endpoints(&self.state, volume, |d| {
-            self.leader.alive(&self.state, d, now)
-        });
+        let disks = self.leadership.leader.endpoints(volume);
         match VolumeView::from_messages(&message, &disks) {
             Ok(view) => view,
             Err(error) => panic!("metadata made a view that its clients refuse: {error}"),
@@ -305,13 +385,15 @@ impl Metadata {
 
     /// Number of the scrub that is wanted; 0: none.
     pub(super) fn running_scrub(&self) -> u64 {
-        self.state.running_scrub(self.volume)
+        self.state().running_scrub(self.volume)
     }
 
     /// The volume as who watches at the other member gets it, if that is newer than a revision.
-    pub(super) fn watched(&self, now: Time, revision: u64) -> Option<VolumeView> {
-        let volume = self.follower.volume(self.volume)?;
-        (volume.revision > revision).then(|| self.view_of(&self.follower, volume, now))
+    pub(super) fn watched(&self, lags: bool, revision: u64) -> Option<VolumeView> {
+        let current = self.state();
+        let state = if lags { &self.follower } else { &*current };
+        let volume = state.volume(self.volume)?;
+        (volume.revision > revision).then(|| self.view_of(state, volume))
     }
 
     /// Carries out a client's command, however often it is sent.
@@ -324,39 +406,37 @@ impl Metadata {
         })
     }
 
-    /// Carries out what a client asks; the event to answer it with. (*Held* has no answer: see `held`.)
-    pub fn answer(&mut self, now: Time, ask: &Ask, opened_once_before: bool) -> SessionEvent {
-        if let Some(event) = self.answer_sharer(now, ask) {
-            return event;
+    fn open_of(&self, ask: &Ask) -> OpenVolume {
+        OpenVolume {
+            volume: self.volume,
+            client: ask.client,
+            node: ask.care.unwrap_or(NodeId::NIL),
+            client_name: format!("client {}", ask.client.0[15]),
+            force: ask.force,
+        }
+    }
+
+    /// Carries out what a client asks, and returns the response. `None`: the client must retry.
+    pub fn answer(&mut self, ask: &Ask, opened_once_before: bool) -> Option<SessionEvent> {
+        if let Some(event) = self.answer_sharer(ask) {
+            return Some(event);
         }
         let operation = match &ask.request {
             MetadataRequest::Share { .. }
             | MetadataRequest::PutOut { .. }
             | MetadataRequest::Follows { .. }
             | MetadataRequest::Refresh => {
-                return SessionEvent::ConfigChanged(Box::new(self.view(now)));
+                return Some(SessionEvent::ConfigChanged(Box::new(self.view())));
             }
             MetadataRequest::ReportHeld { .. }
             | MetadataRequest::SaveScrub { .. }
             | MetadataRequest::ReportScrub { .. }
             | MetadataRequest::Confirm => {
-                return SessionEvent::Confirmed(Box::new(self.view(now)));
+                return Some(SessionEvent::Confirmed(Box::new(self.view())));
             }
-            MetadataRequest::Join => Operation::JoinVolume(OpenVolume {
-                volume: self.volume,
-                client: ask.client,
-                node: NodeId::NIL,
-                client_name: format!("client {}", ask.client.0[15]),
-                force: ask.force,
-            }),
+            MetadataRequest::Join => Operation::JoinVolume(self.open_of(ask)),
             MetadataRequest::Open => {
-                let open = OpenVolume {
-                    volume: self.volume,
-                    client: ask.client,
-                    node: ask.care.unwrap_or(NodeId::NIL),
-                    client_name: format!("client {}", ask.client.0[15]),
-                    force: ask.force,
-                };
+                let open = self.open_of(ask);
                 match (ask.care, ask.lasting) {
                     (Some(_), _) => Operation::OpenToCare(open),
                     (None, _) if ask.reverts => Operation::OpenToRevert(open),
@@ -364,28 +444,34 @@ impl Metadata {
                     (None, Some(grant)) => Operation::OpenToLast(open, grant),
                 }
             }
-            MetadataRequest::ChangeReplicas { epoch, changes }
-                if self.spares(now, ask.client, changes) =>
-            {
-                return SessionEvent::ChangeAnswer {
-                    epoch: *epoch,
-                    applied: false,
-                    view: Box::new(self.view(now)),
-                };
-            }
             MetadataRequest::ChangeReplicas { epoch, changes } => {
+                let reported = changes.iter().map(|c| pb::ReplicaChange {
+                    disk_id: c.disk.to_vec(),
+                    silent_ms: c.silent_ms,
+                    ..pb::ReplicaChange::default()
+                });
+                let reported: Vec<_> = reported.collect();
                 let changes = changes.iter().map(|c| model::ReplicaChange {
                     group: c.group,
                     disk: c.disk,
                     state: c.state,
                     incarnation: c.incarnation,
                 });
-                Operation::ChangeReplicas(ChangeReplicas {
+                let change = ChangeReplicas {
                     volume: self.volume,
                     client: ask.client,
                     epoch: *epoch,
                     changes: changes.collect(),
-                })
+                };
+                let veto = self.leadership.leader.veto_exclusion(&change, &reported);
+                if self.leadership.call(veto).ok()?.is_some() {
+                    return Some(SessionEvent::ChangeAnswer {
+                        epoch: *epoch,
+                        applied: false,
+                        view: Box::new(self.view()),
+                    });
+                }
+                Operation::ChangeReplicas(change)
             }
             MetadataRequest::RaiseFloor { epoch, floor } => {
                 let operation = Operation::RaiseFloor {
@@ -396,7 +482,7 @@ impl Metadata {
                 };
                 // The client looks the volume up whether or not the floor was recorded.
                 drop(self.answer_once(ask, operation));
-                return SessionEvent::ConfigChanged(Box::new(self.view(now)));
+                return Some(SessionEvent::ConfigChanged(Box::new(self.view())));
             }
             MetadataRequest::Close { epoch, clean } => Operation::CloseVolume {
                 volume: self.volume,
@@ -405,12 +491,12 @@ impl Metadata {
                 clean: *clean,
             },
         };
-        match self.answer_once(ask, operation) {
+        Some(match self.answer_once(ask, operation) {
             Ok(Answer::Opened {
                 volume,
                 previous_clean,
             }) => SessionEvent::Granted {
-                view: Box::new(self.view_of(&self.state, &volume, now)),
+                view: Box::new(self.view_of(&self.state(), &volume)),
                 previous_clean,
                 first_open: !opened_once_before,
             },
@@ -422,7 +508,7 @@ impl Metadata {
                     _ => Epoch(0),
                 },
                 applied,
-                view: Box::new(self.view_of(&self.state, &volume, now)),
+                view: Box::new(self.view_of(&self.state(), &volume)),
             },
             Ok(_) => SessionEvent::CloseAnswer,
             Err(refusal) => match ask.request {
@@ -430,9 +516,9 @@ impl Metadata {
                 MetadataRequest::Open | MetadataRequest::Join => SessionEvent::OpenRefused {
                     reason: refusal.message,
                 },
-                _ => SessionEvent::ConfigChanged(Box::new(self.view(now))),
+                _ => SessionEvent::ConfigChanged(Box::new(self.view())),
             },
-        }
+        })
     }
 }
 
@@ -451,7 +537,7 @@ pub(super) fn disk_record(number: u32, incarnation: Incarnation) -> Disk {
         node: node_id(number),
         path: "/dev/sim".to_owned(),
         data_address: address(number),
-        capacity_bytes: 1 << 30,
+        capacity_bytes: CAPACITY_BYTES,
         incarnation,
         labels: Default::default(),
     }

@@ -2,7 +2,8 @@
 //!
 //! `cluster` runs the processes ([`node`], [`client`], [`metadata`]) and carries messages between them;
 //! `faults` hurts them as `schedule` says; `workload` makes the requests, `history` records them, and
-//! `oracle` judges. [`run`] does all of it for one seed.
+//! `oracle` judges. [`run`] does all of it for one seed. A binary that runs a cluster must call
+//! `ashlar_platform::override_clock_gettime!`.
 //!
 //! Disks want no tickets here: an engine made by `DiskEngine::new` speaks the data protocol's version without them. Who is let in is
 //! judged by `storage-daemon/src/engine/tests/tickets.rs` and `tests/tests/e2e/security/tickets.rs`.
@@ -13,7 +14,7 @@ mod executor;
 mod faults;
 pub mod frame;
 pub mod history;
-pub mod leader;
+mod leadership;
 pub mod memory_store;
 pub mod metadata;
 pub mod mirror;

@@ -24,6 +24,11 @@ use super::workload::{Request as UserRequest, Workload};
 /// Once faults stop, everything must be well within this time. The longest chain is: a lease of 2 s, an
 /// opener's patience, several exclusions and rebuilds that interrupt each other.
 pub(super) const SETTLE_MS: u64 = 40_000;
+/// Added for a rebuild: the leader's longest back-off, and its reservation of a volume for a client
+/// that took it from a daemon.
+pub(super) const REBUILD_DELAY_MS: u64 = 30_000;
+/// The time for a rebuild without a client.
+pub(super) const OFFLINE_REBUILD_MS: u64 = SETTLE_MS + REBUILD_DELAY_MS;
 /// Added after disk faults, because a rebuild waits this long for a block that no source can read.
 const CORRUPT_SOURCE_MS: u64 = 60_000;
 /// How often the end of settling is looked for.
@@ -572,7 +577,7 @@ pub(super) fn healthy(cluster: &Cluster) -> Result<(), String> {
 /// is fully redundant, within a bound.
 pub(super) fn settle(cluster: &mut Cluster) -> Result<(), String> {
     let limit_ms = SETTLE_MS + u64::from(cluster.errors_allowed) * CORRUPT_SOURCE_MS;
-    let end = cluster.in_ms(limit_ms);
+    let began = cluster.now();
     loop {
         cluster.run_until(cluster.in_ms(LOOK_MS));
         healthy(cluster)?;
@@ -589,17 +594,17 @@ pub(super) fn settle(cluster: &mut Cluster) -> Result<(), String> {
         let grown = client.size_bytes == cluster.metadata.volume().size_bytes;
         // One with unreadable places takes its time.
         let opened = cluster.nodes.values().all(Node::is_opened);
-        if client.serving
+        let is_served = client.serving
             && cluster.revert.is_none()
             && grown
             && opened
             && client.in_flight.is_empty()
-            && zombies == 0
-            && redundant
-        {
+            && zombies == 0;
+        if is_served && redundant {
             return Ok(());
         }
-        if cluster.now() > end {
+        let limit_ms = limit_ms + u64::from(is_served) * REBUILD_DELAY_MS;
+        if cluster.now().0 > began.0 + limit_ms * MS {
             let unanswered: Vec<_> = client.in_flight.values().collect();
             return Err(format!(
                 "not settled {limit_ms} ms after the last fault: serving {}, unanswered {unanswered:?}, \

@@ -31,9 +31,6 @@ impl Cluster {
             .collect();
         let (epoch, holder) = (volume.epoch, volume.holder.as_ref().map(|h| h.client));
         self.tell(|| format!("metadata: epoch {} holder {holder:?} {summary:?}", epoch.0));
-        if self.metadata_behind == 0 {
-            self.metadata.follow();
-        }
         self.forget_excluded(&summary);
         self.look_for_total_loss();
         let clients: Vec<u32> = self
@@ -223,7 +220,7 @@ impl Cluster {
         let opening = pending.ask.request == MetadataRequest::Open;
         let shares = matches!(pending.ask.request, MetadataRequest::Share { .. });
         let wants = opening || shares || pending.ask.request == MetadataRequest::Join;
-        if wants && pending.ask.care.is_none() && !self.metadata.vacated(self.now) {
+        if wants && pending.ask.care.is_none() && !self.metadata.vacate(Some(&pending.ask)) {
             // The daemon that cares for it hears of that with its next heartbeat.
             return self.timer(20 * MS, again);
         }
@@ -250,11 +247,13 @@ impl Cluster {
         }
         let before = self.metadata.volume().revision;
         let opened_once = pending.opened_once.unwrap_or(true);
-        let event = self.metadata.answer(self.now, &pending.ask, opened_once);
+        let event = self.metadata.answer(&pending.ask, opened_once);
         if self.metadata.volume().revision != before {
             self.metadata_changed();
         }
-        if !self.metadata_drops(0, client) {
+        if let Some(event) = event
+            && !self.metadata_drops(0, client)
+        {
             self.timer(
                 delay,
                 Timer::Answered {
@@ -269,7 +268,7 @@ impl Cluster {
     /// Another metadata member leads. What was on its way back from the former one may be lost: whoever asked asks again.
     pub(super) fn new_leader(&mut self) {
         self.metadata_down = self.metadata_down.saturating_sub(1);
-        if let Err(text) = self.metadata.change_leader(self.now) {
+        if let Err(text) = self.metadata.change_leader() {
             return self.problem(text);
         }
         if self.rng.coin() {
@@ -305,7 +304,8 @@ impl Cluster {
         if !reachable || !client.granted || !client.lives() {
             return;
         }
-        let Some(view) = self.metadata.watched(self.now, client.revision) else {
+        let lags = self.metadata_behind > 0;
+        let Some(view) = self.metadata.watched(lags, client.revision) else {
             return;
         };
         client.revision = view.revision;

@@ -8,6 +8,7 @@
 
 mod control;
 pub(super) mod external;
+mod heartbeats;
 mod nodes;
 mod requests;
 mod sessions;
@@ -32,6 +33,7 @@ pub(super) use self::requests::joined;
 use super::client::{Client, ClientState, Inbound, Pending};
 use super::frame::Frame;
 use super::history::History;
+use super::leadership::Loops;
 use super::metadata::{CLUSTER, Metadata, Shape, VOLUME, disk_id};
 use super::node::{Backend, Node, NodeState};
 use super::scenarios::clones::{Image, ORIGIN};
@@ -47,8 +49,8 @@ const ROUND_NS: u64 = 20_000;
 const ASK_RETRY_NS: u64 = 700 * MS;
 /// Time for a connection to be made.
 const CONNECT_TIMEOUT_NS: u64 = 1_000 * MS;
-/// Between two heartbeats of a node, and two looks of the repair loop.
-const HEARTBEAT_NS: u64 = 250 * MS;
+/// The resolution of the leader's timers, and half the time between a node's heartbeats.
+const TICK_NS: u64 = 250 * MS;
 /// Events of a run beyond which an engine must be spinning.
 const ROUNDS_MAX: u64 = 400_000;
 /// Connections by which audits ask engines directly are numbered from here.
@@ -119,7 +121,9 @@ pub(super) enum Timer {
     Watch {
         client: u32,
     },
-    Heartbeat,
+    Tick {
+        count: u32,
+    },
     Snapshot,
     SnapshotOver,
     Uncordon {
@@ -215,8 +219,6 @@ pub struct Cluster {
     pub(super) in_sync: Vec<BTreeSet<u32>>,
     /// Every in-sync replica of some group lost power at about this time, and nobody repaired it yet.
     pub(super) total_loss: Option<Time>,
-    /// Every volume is deleted.
-    pub(super) at_end: bool,
     /// Everything was flushed and nothing written since: losses take nothing.
     pub(super) everything_durable: bool,
     pub(super) audit_replies: Vec<Reply>,
@@ -264,7 +266,7 @@ impl Cluster {
         let late = rng.clone().fork(1);
         let net = SimNetwork::new(setup.network, rng.fork(2));
         let first = if setup.clones { ORIGIN } else { VOLUME };
-        let metadata = Metadata::new(setup.shape, first);
+        let metadata = Metadata::new(setup.shape, first, setup.operators);
         let nodes = (1..=setup.shape.nodes)
             .map(|n| {
                 let rng = rng.fork(u64::from(n) + 10);
@@ -296,7 +298,6 @@ impl Cluster {
             lossy: BTreeMap::new(),
             in_sync: Vec::new(),
             total_loss: None,
-            at_end: false,
             everything_durable: false,
             audit_replies: Vec::new(),
             bad_blocks: BTreeSet::new(),
@@ -322,7 +323,7 @@ impl Cluster {
         for number in 1..=this.setup.shape.nodes {
             this.start_node(number);
         }
-        this.timer(HEARTBEAT_NS, Timer::Heartbeat);
+        this.timer(TICK_NS, Timer::Tick { count: 0 });
         this
     }
 
@@ -395,14 +396,21 @@ impl Cluster {
                 break;
             };
             let lag = self.rng.below(ROUND_NS);
-            self.now = Time(next.0.max(self.now.0) + lag);
+            self.advance_to(Time(next.0.max(self.now.0) + lag));
             self.round();
             self.rounds += 1;
             if self.rounds > ROUNDS_MAX {
                 self.problem(format!("more than {ROUNDS_MAX} rounds: something spins"));
             }
         }
-        self.now = self.now.max(end);
+        self.advance_to(self.now.max(end));
+    }
+
+    fn advance_to(&mut self, now: Time) {
+        self.now = now;
+        if self.external.is_none() {
+            self.metadata.leadership.set_time(now);
+        }
     }
 
     fn next_time(&mut self) -> Option<Time> {
@@ -514,13 +522,14 @@ impl Cluster {
             }
             Timer::ConnectTimeout { client, net } => self.connect_timeout(client, net),
             Timer::Watch { client } => self.watch(client),
-            Timer::Heartbeat if self.external.is_some() => {}
-            Timer::Heartbeat => self.heartbeats(),
+            Timer::Tick { .. } if self.external.is_some() => {}
+            Timer::Tick { count } => self.tick(count),
             Timer::Snapshot => self.snapshot_due(),
             Timer::SnapshotOver => self.snapshot_over(),
             Timer::Grow => self.growth_due(),
             Timer::Revert => self.revert_due(),
-            Timer::Scrub => self.scrub_due(),
+            Timer::Scrub if self.loading => self.metadata.leadership.start(Loops::Scrubs),
+            Timer::Scrub => {}
             Timer::Parting {
                 client,
                 revision,

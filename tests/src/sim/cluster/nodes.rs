@@ -1,4 +1,4 @@
-//! Storage nodes: their turns, what their engines command, their heartbeats.
+//! Storage nodes: their turns, what their engines command, their layer lists.
 
 use ashlar_platform::disk::DiskCompletion;
 use ashlar_platform::sim::{ConnectionId as NetId, End, HostId, NetworkEvent, NetworkEventKind};
@@ -7,9 +7,7 @@ use storage_daemon::engine::{AdminReply, AdminRequest, ConnectionId, EngineComma
 use super::super::frame::Frame;
 use super::super::metadata;
 use super::super::node::NodeState;
-use super::super::scenarios::clones;
-use super::super::schedule::MS;
-use super::{AUDIT, Cluster, HEARTBEAT_NS, Timer, external};
+use super::{AUDIT, Cluster, external};
 
 impl Cluster {
     pub(in crate::sim) fn node_network(&mut self, number: u32, event: NetworkEvent<Frame>) {
@@ -187,10 +185,7 @@ impl Cluster {
             } => {
                 node.used_bytes = Some(status.store.used_bytes);
                 node.volumes = status.volumes.len();
-                for (volume, epoch) in self.metadata.remains(number, &status.volumes) {
-                    let request = AdminRequest::DropReplica { volume, epoch };
-                    self.engine(number, EngineEvent::Admin { tag: 0, request });
-                }
+                self.heartbeat(number, &status.volumes);
             }
             EngineCommand::Admin {
                 tag,
@@ -231,7 +226,7 @@ impl Cluster {
     }
 
     /// What metadata answers to a heartbeat: a newer layer list (S6).
-    fn send_layers(&mut self, number: u32) {
+    pub(super) fn send_layers(&mut self, number: u32) {
         let volume = self.metadata.volume();
         let (tag, layers) = (volume.layers.revision, volume.layers.clone());
         let request = AdminRequest::PutLayers {
@@ -255,52 +250,5 @@ impl Cluster {
         let disks = self.metadata.volume().disks();
         let mut nodes = disks.iter().map(|d| self.nodes.get(&metadata::node_of(*d)));
         nodes.all(|n| n.is_some_and(|n| n.layers >= newest))
-    }
-
-    pub(super) fn heartbeats(&mut self) {
-        self.timer(HEARTBEAT_NS, Timer::Heartbeat);
-        if self.metadata_down > 0 {
-            return;
-        }
-        for number in 1..=self.setup.shape.nodes {
-            let Some(node) = self.nodes.get(&number) else {
-                continue;
-            };
-            let cut = self.cuts.contains_key(&(number, 0));
-            if node.state == NodeState::Up
-                && !cut
-                && let Some(incarnation) = node.incarnation()
-            {
-                let behind = node.layers < self.metadata.volume().layers.revision;
-                self.metadata
-                    .heartbeat(self.now, number, incarnation, node.failed);
-                if node.failed {
-                    continue;
-                }
-                if self.metadata.has_garbage() || self.at_end {
-                    let request = AdminRequest::Status;
-                    self.engine(number, EngineEvent::Admin { tag: 0, request });
-                }
-                // Answers are late, or lost.
-                if behind && self.rng.chance(2, 3) {
-                    self.send_layers(number);
-                }
-                clones::order_flatten(self, number);
-                self.order_room(number);
-            }
-        }
-        if self.metadata.repair(self.now, self.setup.operators) {
-            self.metadata_changed();
-        }
-        self.care();
-        let clients: Vec<u32> = self
-            .clients
-            .values()
-            .filter(|c| c.lives())
-            .map(|c| c.host)
-            .collect();
-        for client in clients {
-            self.timer(1 + self.now.0 % MS, Timer::Watch { client });
-        }
     }
 }

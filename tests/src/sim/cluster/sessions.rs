@@ -10,7 +10,7 @@ use nbd_client::engine::{MetadataRequest, Session, SessionCommand, SessionEvent,
 use super::super::client::{Client, ClientState, Link, LinkState};
 use super::super::frame::Frame;
 use super::super::metadata;
-use super::super::node::{self, NodeState};
+use super::super::node;
 use super::super::scenarios::multi_attach;
 use super::{CONNECT_TIMEOUT_NS, Cluster, FIRST_CLIENT, Timer, external, hello};
 
@@ -35,7 +35,7 @@ impl Cluster {
     }
 
     /// The daemon of a node holds the volume, to which nobody writes.
-    fn start_carer(&mut self, node: u32) {
+    pub(super) fn start_carer(&mut self, node: u32) {
         let host = self.make_client(false, false);
         self.tell(|| format!("k{host} cares for the volume on n{node}"));
         if let Some(client) = self.clients.get_mut(&host) {
@@ -47,42 +47,6 @@ impl Cluster {
         }
         self.part(host, node);
         self.session(host, SessionEvent::Start);
-    }
-
-    /// What heartbeats tell the daemons: one of them holds the volume, the others leave it.
-    pub(super) fn care(&mut self) {
-        let ordered = self
-            .metadata
-            .carer(self.now)
-            .map(|node| u32::from(node.0[15]));
-        let carers = self
-            .clients
-            .values()
-            .filter(|c| c.care.is_some() && c.lives());
-        let carers: Vec<(u32, Option<u32>, bool)> =
-            carers.map(|c| (c.host, c.care, c.closing)).collect();
-        for (host, node, closing) in &carers {
-            // What is published is only opened, to fence others.
-            let serves = self.clients.get(host).is_some_and(|c| c.serving);
-            let is_done = *node != ordered || (self.setup.published && serves);
-            if is_done && !closing && self.hears_metadata(node.unwrap_or(0)) {
-                self.close(*host);
-            }
-        }
-        if let Some(node) = ordered
-            && self.hears_metadata(node)
-            && !carers.iter().any(|(_, of, _)| *of == Some(node))
-        {
-            self.start_carer(node);
-        }
-    }
-
-    fn hears_metadata(&self, node: u32) -> bool {
-        let up = self
-            .nodes
-            .get(&node)
-            .is_some_and(|n| n.state == NodeState::Up);
-        up && !self.cuts.contains_key(&(0, node)) && !self.cuts.contains_key(&(node, 0))
     }
 
     /// A session is to end in good order.

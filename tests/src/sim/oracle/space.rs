@@ -34,14 +34,14 @@ impl Image for DiskImage<'_> {
 impl Metadata {
     /// Deletes every snapshot and every volume.
     fn delete_all(&mut self) -> Result<(), String> {
-        self.deleted = self.state.volume(self.volume).cloned();
-        let snapshots: Vec<_> = self.state.snapshots().iter().map(|s| s.id).collect();
-        let volumes: Vec<_> = self.state.volumes().map(|v| v.id).collect();
+        let snapshots: Vec<_> = self.state().snapshots().iter().map(|s| s.id).collect();
+        let volumes: Vec<_> = self.state().volumes().map(|v| v.id).collect();
         // One that is being taken keeps its volume.
         self.must(Operation::CancelSnapshots(snapshots.clone()));
         // Clients have closed theirs. Who only cares for one makes way, as the service sees to.
         for id in &volumes {
-            if let Some(volume) = self.state.volume(*id)
+            let volume = self.state().volume(*id).cloned();
+            if let Some(volume) = volume
                 && let Some(holder) = &volume.holder
             {
                 let close = Operation::CloseVolume {
@@ -62,7 +62,7 @@ impl Metadata {
             // What is left of them on the disks goes with the replicas.
             self.must(Operation::ForgetSnapshots(snapshots));
         }
-        match self.state.volumes().next() {
+        match self.state().volumes().next() {
             None => Ok(()),
             Some(left) => Err(format!("a volume cannot be deleted: {left:?}")),
         }
@@ -93,14 +93,13 @@ pub(in crate::sim) fn check(cluster: &mut Cluster) -> Result<(), String> {
         start(cluster)?;
     }
     cluster.metadata.delete_all()?;
-    cluster.at_end = true;
     for node in cluster.nodes.values_mut() {
         node.used_bytes = None;
     }
     wait(
         cluster,
         "replicas of deleted volumes are not dropped",
-        |cluster| !cluster.metadata.has_garbage(),
+        |cluster| cluster.metadata.state().garbage_count() == 0,
     )?;
     wait(cluster, "something is left of deleted volumes", |cluster| {
         let nodes = cluster.nodes.values();

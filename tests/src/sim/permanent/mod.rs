@@ -1,8 +1,7 @@
 //! Clusters whose faults never heal (docs/development/simulation.md, "Permanent faults").
 //!
 //! The data plane is that of the other mode. The control plane is production code on a virtual clock:
-//! a metadata member, and the control loops of daemons and clients. A binary that calls [`run`] must call
-//! `ashlar_platform::override_clock_gettime!`.
+//! a metadata member, and the control loops of daemons and clients.
 //!
 //! `plan` draws a run, `world` executes it, `daemons`, `clients` and `network` connect the control
 //! loops to the engines, and `objects`, `users` and `faults` act on it. `recovery`, `status`,

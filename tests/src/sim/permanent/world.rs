@@ -90,7 +90,6 @@ pub(super) use rpc;
 
 /// A cluster with its control plane, and the ground truth about its faults.
 pub(super) struct World {
-    pub cluster: Cluster,
     pub link: Link,
     /// By host.
     pub daemons: BTreeMap<u32, Daemon>,
@@ -117,19 +116,22 @@ pub(super) struct World {
     member: Option<SimulatedMember>,
     executor: Executor,
     _snapshots: TempDir,
-    /// Last, because the runtime reads the time when it is dropped.
+    /// These are last, because they stop the clock, which a runtime reads when it is dropped.
+    pub cluster: Cluster,
     pub clock: VirtualClock,
 }
 
 impl World {
     /// Starts the metadata member and the first nodes.
     pub fn new(plan: &Plan, trace: Trace, rng: Rng) -> Result<Self, String> {
+        let cluster = data_plane(plan, trace, rng);
+        // This takes the clock from the cluster's own leader, which never runs again.
         let clock = VirtualClock::start();
         let clock = clock.ok_or("this binary has not called override_clock_gettime!")?;
         let snapshots = TempDir::new().map_err(|e| format!("cannot create a directory: {e}"))?;
         let directory = snapshots.path().to_owned();
         let mut world = Self {
-            cluster: data_plane(plan, trace, rng),
+            cluster,
             link: Link::default(),
             daemons: BTreeMap::new(),
             attachments: BTreeMap::new(),

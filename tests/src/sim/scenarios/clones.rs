@@ -60,7 +60,7 @@ impl Metadata {
             client_name: "writer".to_owned(),
             force: false,
         }));
-        let Some(volume) = self.state.volume(id).cloned() else {
+        let Some(volume) = self.state().volume(id).cloned() else {
             return;
         };
         let mut changes = Vec::new();
@@ -342,7 +342,7 @@ pub(in crate::sim) fn order_flatten(cluster: &mut Cluster, node: u32) {
 
 /// The origin's snapshot, on the nodes that had it whole, shows what it showed.
 pub(in crate::sim) fn read_back(cluster: &mut Cluster) -> Result<(), String> {
-    let Some(origin) = cluster.metadata.origin().cloned() else {
+    let Some(origin) = cluster.metadata.origin() else {
         return Ok(());
     };
     for ((chunk, block), by) in cluster.origin.clone() {
@@ -399,7 +399,7 @@ pub(in crate::sim) fn check(cluster: &mut Cluster) -> Result<(), String> {
     let metadata = &mut cluster.metadata;
     metadata.clone_snapshot(taken.id, taken.size_bytes, COPY);
     metadata.open_first(COPY, &incarnations, None);
-    let copy = metadata.state.volume(COPY).cloned().ok_or("no clone")?;
+    let copy = metadata.state().volume(COPY).cloned().ok_or("no clone")?;
     let at = (COPY, copy.epoch);
     // As its first holder does: every replica is in sync.
     let fence = Fence {

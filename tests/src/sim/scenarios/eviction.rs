@@ -96,12 +96,13 @@ impl Metadata {
 
     /// The grant by which a client has the volume.
     fn grant_of(&self, client: ClientId) -> Option<Epoch> {
-        let writer = self.state.writer(self.volume());
+        let state = self.state();
+        let writer = state.writer(self.volume());
         writer.filter(|w| w.client == client).map(|w| w.epoch)
     }
 
     fn absent(&self) -> Option<ClientId> {
-        self.state.absent(self.volume).map(|a| a.client)
+        self.state().absent(self.volume).map(|a| a.client)
     }
 }
 

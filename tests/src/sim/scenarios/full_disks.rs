@@ -20,7 +20,7 @@ use crate::sim::cluster::Cluster;
 use crate::sim::history::Kind;
 use crate::sim::metadata::node_of;
 use crate::sim::oracle::convergence::{ask, ask_of};
-use crate::sim::run::{healthy, settle};
+use crate::sim::run::{REBUILD_DELAY_MS, healthy, settle};
 use crate::sim::schedule::MS;
 use crate::sim::workload::Request;
 
@@ -189,7 +189,7 @@ fn nobody_waits(cluster: &mut Cluster) -> Result<bool, String> {
         if answered && behind.is_none() {
             return Ok(true);
         }
-        if cluster.now() <= end {
+        if cluster.now().0 <= end.0 + u64::from(answered) * REBUILD_DELAY_MS * MS {
             continue;
         }
         if answered {

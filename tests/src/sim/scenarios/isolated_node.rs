@@ -5,7 +5,7 @@
 
 use crate::sim::cluster::Cluster;
 use crate::sim::metadata::node_of;
-use crate::sim::run::{SETTLE_MS, answered, healthy};
+use crate::sim::run::{OFFLINE_REBUILD_MS, answered, healthy};
 use crate::sim::scenarios::read_only::{FOR_GOOD, LOOK_MS, READERS, read_something, still_read};
 use crate::sim::schedule::Fault;
 
@@ -40,7 +40,7 @@ pub(in crate::sim) fn lose_a_node_and_reach_another(cluster: &mut Cluster) -> Re
     let writer = cluster.newest;
     cluster.close(writer);
     answered(cluster, writer)?;
-    let end = cluster.in_ms(SETTLE_MS);
+    let end = cluster.in_ms(OFFLINE_REBUILD_MS);
     // It may have excluded a replica at the last moment, for what was before.
     while cluster.metadata.volume().is_behind() || cluster.metadata.volume().is_in_care() {
         if cluster.now() > end {
@@ -64,7 +64,7 @@ pub(in crate::sim) fn lose_a_node_and_reach_another(cluster: &mut Cluster) -> Re
         node: lost,
         down: FOR_GOOD,
     });
-    let end = cluster.in_ms(SETTLE_MS);
+    let end = cluster.in_ms(OFFLINE_REBUILD_MS);
     loop {
         read_something(cluster, &readers);
         cluster.run_until(cluster.in_ms(LOOK_MS));
@@ -77,7 +77,7 @@ pub(in crate::sim) fn lose_a_node_and_reach_another(cluster: &mut Cluster) -> Re
             }
             1 if cluster.now() > end => {
                 return Err(format!(
-                    "what node {lost} had is not rebuilt {SETTLE_MS} ms after it was lost, while node {island} is cut off"
+                    "what node {lost} had is not rebuilt {OFFLINE_REBUILD_MS} ms after it was lost, while node {island} is cut off"
                 ));
             }
             1 => {}

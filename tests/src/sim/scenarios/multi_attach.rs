@@ -57,7 +57,7 @@ pub fn without_power_losses(mut schedule: Schedule) -> Schedule {
 
 impl Metadata {
     /// Carries out what only sharers ask.
-    pub(in crate::sim) fn answer_sharer(&mut self, now: Time, ask: &Ask) -> Option<SessionEvent> {
+    pub(in crate::sim) fn answer_sharer(&mut self, ask: &Ask) -> Option<SessionEvent> {
         let volume = self.volume().id;
         let operation = match ask.request {
             MetadataRequest::Share { since, take_from } => Operation::ShareVolume(ShareVolume {
@@ -83,7 +83,7 @@ impl Metadata {
         };
         let shares = matches!(operation, Operation::ShareVolume(_));
         let response = self.answer_once(ask, operation);
-        let view = Box::new(self.view(now));
+        let view = Box::new(self.view());
         Some(match response {
             Ok(Answer::Opened {
                 volume,
@@ -106,7 +106,8 @@ impl Metadata {
     }
 
     fn is_shared_by(&self, client: ClientId) -> bool {
-        let sharing = self.state.sharing(self.volume().id);
+        let state = self.state();
+        let sharing = state.sharing(self.volume().id);
         sharing.is_some_and(|s| s.sharers.iter().any(|s| s.client == client))
     }
 }

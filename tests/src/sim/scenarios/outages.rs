@@ -6,10 +6,10 @@
 use ashlar_platform::sim::Rng;
 use ashlar_proto::ids::ReplicaState;
 use metadata_raft::model::{AttachMode, Operation};
-use metadata_raft::planner::relocation;
 
 use crate::sim::cluster::Cluster;
 use crate::sim::history::Kind;
+use crate::sim::leadership::Loops;
 use crate::sim::metadata::{VOLUME, disk_id};
 use crate::sim::node;
 use crate::sim::run::{REQUESTS, answered, finish, healthy, judge, settle};
@@ -158,17 +158,9 @@ fn writes_resume_on_a_copy_of_the_last_replica() {
         lose(cluster, 1);
         lose(cluster, 2);
         write(cluster);
-        run_until(cluster, "the writes", |cluster| {
-            // No disk reaches the replacement time.
-            let state = &cluster.metadata.state;
-            let view = cluster.metadata.leader.view(state, cluster.now());
-            let plan =
-                relocation::plan(state, &view, Default::default(), |_| false, |_| false, None);
-            plan.moves
-                .iter()
-                .for_each(|m| apply(cluster, m.operation()));
-            is_idle(cluster)
-        });
+        // No disk reaches the replacement time.
+        cluster.metadata.leadership.start(Loops::Relocation);
+        run_until(cluster, "the writes", |cluster| is_idle(cluster));
         verify(cluster, &[1, 2]);
     }
 }

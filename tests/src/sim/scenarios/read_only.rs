@@ -6,7 +6,7 @@
 use crate::sim::cluster::Cluster;
 use crate::sim::history::Kind;
 use crate::sim::metadata::{disk_id, node_of};
-use crate::sim::run::{SETTLE_MS, answered, healthy};
+use crate::sim::run::{OFFLINE_REBUILD_MS, answered, healthy};
 use crate::sim::schedule::{Fault, MS};
 use crate::sim::workload::Request;
 
@@ -50,7 +50,7 @@ pub(in crate::sim) fn lose_all_nodes(cluster: &mut Cluster) -> Result<(), String
 
 /// Reads again and again until other nodes have what was on a lost one.
 fn read_until_rebuilt(cluster: &mut Cluster, readers: &[u32], lost: u32) -> Result<(), String> {
-    let end = cluster.in_ms(SETTLE_MS);
+    let end = cluster.in_ms(OFFLINE_REBUILD_MS);
     loop {
         read_something(cluster, readers);
         cluster.run_until(cluster.in_ms(LOOK_MS));
@@ -61,7 +61,7 @@ fn read_until_rebuilt(cluster: &mut Cluster, readers: &[u32], lost: u32) -> Resu
         }
         if cluster.now() > end {
             return Err(format!(
-                "what node {lost} had is not rebuilt {SETTLE_MS} ms after it was lost, while the volume is only read"
+                "what node {lost} had is not rebuilt {OFFLINE_REBUILD_MS} ms after it was lost, while the volume is only read"
             ));
         }
     }

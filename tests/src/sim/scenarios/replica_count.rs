@@ -13,8 +13,10 @@ use crate::sim::metadata::Metadata;
 impl Metadata {
     /// An operator wants so many replicas, and so many of them in sync for writes. Whether that changed anything yet.
     fn modify(&mut self, now: Time, replicas: u8, min_replicas: u8) -> bool {
-        let view = self.leader.view(&self.state, now);
-        let Ok(groups) = redundancy::plan(&self.state, &view, self.volume(), replicas) else {
+        let leader = &self.leadership.leader;
+        let plan =
+            leader.with_view(|state, view| redundancy::plan(state, view, self.volume(), replicas));
+        let Ok(groups) = plan else {
             return false;
         };
         let modify = ModifyVolume {

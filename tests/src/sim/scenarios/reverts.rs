@@ -200,7 +200,7 @@ impl Cluster {
         let Some(to) = to.filter(|_| self.metadata.volume().opened_once) else {
             return false;
         };
-        if !self.metadata.vacated(self.now) {
+        if !self.metadata.vacate(None) {
             return false;
         }
         let holder = self.metadata.volume().holder.as_ref().map(|h| h.client);

@@ -7,16 +7,13 @@ use ashlar_proto::ids::{ClientId, Epoch};
 use metadata_raft::model::{EndScrub, Operation, SaveScrub, ScrubCounts};
 use nbd_client::engine::{MetadataRequest, ScrubReport};
 
-use crate::sim::cluster::{Cluster, Timer};
+use crate::sim::cluster::Cluster;
 use crate::sim::metadata::{Ask, Metadata};
 use crate::sim::oracle::convergence::audit;
 use crate::sim::run::healthy;
-use crate::sim::schedule::MS;
 
 /// A scrub of a volume at rest must be over within this time.
 const SCRUB_MS: u64 = 60_000;
-/// Between two looks whether a scrub is due.
-const SCRUB_LOOK_NS: u64 = 500 * MS;
 
 impl Metadata {
     pub(in crate::sim) fn begin_scrub(&mut self) {
@@ -52,7 +49,7 @@ impl Metadata {
     fn save_scrub(&mut self, save: SaveScrub) -> bool {
         let marks = |metadata: &Self| {
             let saved = metadata
-                .state
+                .state()
                 .scrub_checkpoint(metadata.volume)
                 .unwrap_or_default();
             let counts = saved.totals.saturating_add(saved.pending);
@@ -91,18 +88,6 @@ impl Metadata {
         }
         self.scrubs.push(report);
         true
-    }
-}
-
-impl Cluster {
-    pub(in crate::sim) fn scrub_due(&mut self) {
-        if !self.loading {
-            return;
-        }
-        self.timer(SCRUB_LOOK_NS, Timer::Scrub);
-        if self.metadata_down == 0 && self.metadata.scrub_when_due(self.now) {
-            self.metadata_changed();
-        }
     }
 }
 

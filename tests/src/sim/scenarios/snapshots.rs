@@ -109,8 +109,11 @@ impl Metadata {
         }
         let commit = Operation::CommitSnapshots(vec![CommitSnapshot { snapshot, holder }]);
         if self.apply(commit).is_ok() {
-            let taken = self.state.snapshots().get(snapshot);
-            let size_bytes = taken.map_or(0, |s| s.size_bytes);
+            let size_bytes = self
+                .state()
+                .snapshots()
+                .get(snapshot)
+                .map_or(0, |s| s.size_bytes);
             self.snapshots.taken += 1;
             self.snapshots.live.push(Taken {
                 id: snapshot,

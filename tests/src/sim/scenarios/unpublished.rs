@@ -21,7 +21,8 @@ const ANOTHER_WITHIN: u64 = 1_500 * MS;
 impl Metadata {
     /// The node of a client, if it has one of its own.
     pub(in crate::sim) fn node_of_client(&self, client: ClientId) -> NodeId {
-        let node = self.state.node_by_name(&address(client));
+        let state = self.state();
+        let node = state.node_by_name(&address(client));
         node.map_or(NodeId::NIL, |node| node.id)
     }
 
@@ -102,12 +103,12 @@ impl Cluster {
             let client = self.clients.get(&host_of(id));
             client.map_or(0, |c| c.followed)
         };
-        let parting = self.metadata.state.parting(volume, revision, followed);
+        let parting = self.metadata.state().parting(volume, revision, followed);
         let is_over = self.history.left.contains_key(&host);
         match parting {
             _ if self.metadata_down > 0 || is_over => {}
             // It may go on until somebody opens the volume, and fences it.
-            Parting::Over if self.metadata.state.sharing(volume).is_none() => {}
+            Parting::Over if self.metadata.state().sharing(volume).is_none() => {}
             Parting::Over => {
                 self.tell(|| format!("k{host} has lost the volume"));
                 self.history.left.insert(host, self.now);
