@@ -1,7 +1,7 @@
 //! The simulator sees: each of the mistakes in [`CAUGHT`] breaks a promise in a cluster of at most 10,000.
 //!
-//! `ashlar_platform::planted` says of each what the engines do instead, and which rule that breaks. Here is where it was first caught;
-//! the search begins a little before, so that a change of the simulator that moves it by a few seeds costs nothing. The whole search:
+//! `ashlar_platform::planted` says of each what the engines do instead, and which rule that breaks. Each has a seed whose faults
+//! provoke it. A change of the simulator alters that seed's timing, so the search tries its other courses before other seeds. The whole search:
 //! `ashlar-sim --planted NAME --no-damage --no-reverts --no-full-disks --no-floors --count 10000` (with floors in the world
 //! `rollback`).
 
@@ -10,48 +10,52 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Mutex, PoisonError};
 
 use ashlar_platform::planted::PlantedBug::{self, *};
-use ashlar_tests::sim::run::{self, Options, World};
+use ashlar_tests::sim::run::{self, Options, Report, World};
 use ashlar_tests::sim::shrink;
+
+ashlar_platform::override_clock_gettime!();
 
 /// Seeds within which each must show.
 const SEEDS: u64 = 10_000;
+/// Courses of the given seed that are tried first.
+const COURSES: u64 = 300;
 /// Threads: `make test` is meant for two cores.
 const THREADS: usize = 2;
 
-/// A mistake, the world that shows it soon, and the seed from which on it is looked for.
+/// A mistake, the world that shows it soon, and a seed whose faults provoke it.
 const CAUGHT: &[(PlantedBug, World, u64)] = &[
-    (AckBeforeExclusion, World::Plain, 100),
+    (AckBeforeExclusion, World::Plain, 121),
     (AckAfterOne, World::Plain, 45),
-    (SkipReconcile, World::Plain, 0),
-    (ReconcileOlder, World::Plain, 0),
+    (SkipReconcile, World::Plain, 38),
+    (ReconcileOlder, World::Plain, 2),
     (IgnoreSuccessor, World::Plain, 0),
-    (CloseWithoutFlush, World::Plain, 0),
-    (FlushAnsweredByOne, World::Snapshots, 415),
-    (FlushWithoutAsking, World::Plain, 0),
-    (WatermarkTooEarly, World::Plain, 2755),
-    (ForgetUnflushed, World::Plain, 50),
-    (TrustAnyLife, World::Plain, 50),
-    (TargetsMissWrites, World::Plain, 270),
-    (PartialWritesOverlap, World::Plain, 0),
-    (SwitchWithoutDrain, World::Snapshots, 1190),
-    (BelievesBadData, World::Plain, 410),
-    (FenceAnsweredAtOnce, World::Plain, 305),
+    (CloseWithoutFlush, World::Plain, 1),
+    (FlushAnsweredByOne, World::Snapshots, 424),
+    (FlushWithoutAsking, World::Plain, 9),
+    (WatermarkTooEarly, World::Plain, 2762),
+    (ForgetUnflushed, World::Plain, 53),
+    (TrustAnyLife, World::Plain, 53),
+    (TargetsMissWrites, World::Plain, 275),
+    (PartialWritesOverlap, World::Plain, 5),
+    (SwitchWithoutDrain, World::Snapshots, 1193),
+    (BelievesBadData, World::Plain, 429),
+    (FenceAnsweredAtOnce, World::Plain, 310),
     (LowerEpochsAdmitted, World::Plain, 0),
-    (PullByVersion, World::Plain, 560),
-    (PullSkipsTrims, World::Plain, 30),
-    (PullKeepsExtra, World::Plain, 2150),
-    (LastArrivalWins, World::Plain, 0),
-    (FlushWithoutSync, World::Plain, 0),
+    (PullByVersion, World::Plain, 566),
+    (PullSkipsTrims, World::Plain, 42),
+    (PullKeepsExtra, World::Plain, 2155),
+    (LastArrivalWins, World::Plain, 7),
+    (FlushWithoutSync, World::Plain, 2),
     (TrimsIgnored, World::Plain, 0),
-    (TombstonesForgotten, World::Snapshots, 0),
-    (MergeKeepsOlder, World::Snapshots, 0),
-    (PagesLeak, World::Plain, 0),
+    (TombstonesForgotten, World::Snapshots, 1),
+    (MergeKeepsOlder, World::Snapshots, 1),
+    (PagesLeak, World::Plain, 9),
     (GrantKeepsCleanness, World::Plain, 0),
-    (RebuildKeepsEpoch, World::Plain, 0),
+    (RebuildKeepsEpoch, World::Plain, 1),
     (UnpublishedAtOnce, World::Unpublished, 0),
     (RemainsForgotten, World::Plain, 0),
-    (TrustRolledBack, World::Rollback, 0),
-    (ReconcileFromHighest, World::Rollback, 365),
+    (TrustRolledBack, World::Rollback, 9),
+    (ReconcileFromHighest, World::Rollback, 369),
 ];
 
 /// Random schedules provoke them too seldom, or other replicas make up for them: tests of the engines catch them, in these files.
@@ -156,11 +160,16 @@ fn options(bug: PlantedBug, world: World) -> Options {
     }
 }
 
-/// The first seed from there on, and round to the beginning, that fails; and how.
-fn first_caught(bug: PlantedBug, world: World, first: u64) -> Option<(u64, String)> {
-    let options = options(bug, world);
-    let mut seeds = (0..SEEDS).map(|n| (first + n) % SEEDS);
-    seeds.find_map(|seed| Some((seed, run::run(seed, &options).failure?)))
+/// The first run that fails, with its options: a course of the seed `first`, or else another seed.
+fn first_caught(bug: PlantedBug, world: World, first: u64) -> Option<(Report, Options)> {
+    let courses = (0..COURSES).map(|course| (first, course));
+    let seeds = (1..SEEDS).map(|n| ((first + n) % SEEDS, 0));
+    courses.chain(seeds).find_map(|(seed, course)| {
+        let mut options = options(bug, world);
+        options.less.course = course;
+        let report = run::run(seed, &options);
+        report.failure.is_some().then_some((report, options))
+    })
 }
 
 #[test]
@@ -171,9 +180,11 @@ fn every_planted_mistake_is_caught() {
             scope.spawn(|| {
                 while let Some(&(bug, world, first)) = CAUGHT.get(next.fetch_add(1, Relaxed)) {
                     match first_caught(bug, world, first) {
-                        Some((seed, how)) => {
-                            let how = how.lines().next().unwrap_or_default();
-                            println!("{:5} {bug:?}: seed {seed} ({world:?}): {how}", bug.rule());
+                        Some((report, options)) => {
+                            let (rule, seed, course) =
+                                (bug.rule(), report.seed, options.less.course);
+                            let how = report.kind().unwrap_or_default();
+                            println!("{rule:5} {bug:?}: {world:?} {seed}, course {course}: {how}");
                         }
                         None => missed
                             .lock()
@@ -194,8 +205,7 @@ fn every_planted_mistake_is_caught() {
 #[test]
 fn a_smaller_run_fails_in_the_same_way_and_can_be_replayed() {
     let (bug, world, first) = CAUGHT[0];
-    let (seed, _) = first_caught(bug, world, first).expect("it is caught");
-    let options = options(bug, world);
+    let (Report { seed, .. }, options) = first_caught(bug, world, first).expect("it is caught");
     let (less, smaller) = shrink::shrink(seed, &options).expect("it fails again");
     assert_eq!(smaller.kind(), run::run(seed, &options).kind());
     assert!(less.requests < run::REQUESTS || !less.without.is_empty());
