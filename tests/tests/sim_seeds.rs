@@ -18,7 +18,7 @@ const THREADS: usize = 1;
 const FAILURES_MAX: usize = 5;
 
 /// Seeds that once failed. What they draw changes with the simulator; the scenarios that they found are in the tests of the engines.
-const FAILED_ONCE: [(World, u64); 0] = [];
+const FAILED_ONCE: [(World, u64); 2] = [(World::Absent, 795), (World::Rollback, 305)];
 
 /// Seeds that are always run, and as many of shared volumes.
 fn fixed() -> u64 {

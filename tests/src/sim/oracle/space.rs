@@ -75,6 +75,10 @@ pub(in crate::sim) fn check(cluster: &mut Cluster) -> Result<(), String> {
         return Ok(());
     }
     let host = cluster.newest;
+    // The last restart of a client may come after all other faults, and its successor must close.
+    wait(cluster, "the client does not restart", |cluster| {
+        !cluster.is_restarting(host)
+    })?;
     cluster.close(host);
     wait(cluster, "the volume is not closed", |cluster| {
         let client = cluster.clients.get(&host);

@@ -152,6 +152,11 @@ impl Cluster {
         }
     }
 
+    /// Whether a client's process has ended, and the next one is about to start.
+    pub(in crate::sim) fn is_restarting(&self, host: u32) -> bool {
+        self.clients.get(&host).is_some_and(|c| c.device.waits)
+    }
+
     /// A client serves.
     pub(in crate::sim) fn serves_again(&mut self, host: u32) {
         let client = self.clients.get_mut(&host);

@@ -74,12 +74,13 @@ impl Cluster {
         }
         self.tell(|| format!("n{number} goes back to its image"));
         self.rollbacks += 1;
-        self.forget_layers(number);
         let down = self.rng.between(1, 300) * MS;
         let Some(node) = self.nodes.get_mut(&number) else {
             return;
         };
         node.restore_image();
+        // The image has an older layer list, which a daemon's next heartbeat would report.
+        node.layers = 0;
         if reboot {
             return self.power_loss(number, down);
         }
