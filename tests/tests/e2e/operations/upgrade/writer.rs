@@ -11,7 +11,7 @@ use super::LIMIT;
 
 pub const BLOCKS: u64 = 512;
 
-/// Somebody who writes until it is told to stop.
+/// A thread that writes and verifies stamps until it is stopped.
 pub struct Writer {
     stop: Arc<AtomicBool>,
     flushes: Arc<AtomicU64>,
