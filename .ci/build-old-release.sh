@@ -4,6 +4,7 @@
 #   debug: unoptimized, for the upgrade tests
 #   release: with its own profile, for benchmarks and the long upgrade test
 #   RELEASE: 0.1, 0.2 or 0.3 (default: the previous release)
+#   MORE_BINARIES names others than those of a cluster without Kubernetes, for a debug build.
 set -eu
 usage="usage: build-old-release.sh DIRECTORY debug|release [0.1|0.2|0.3]"
 destination=$(realpath -m "${1:?$usage}")
@@ -18,7 +19,7 @@ case ${3:-previous} in
 previous) commit=$previous_release ;;
 *) echo "$usage" >&2; exit 2 ;;
 esac
-binaries="ashlar metadata-raft nbd-client storage-daemon"
+binaries="ashlar metadata-raft nbd-client storage-daemon ${MORE_BINARIES:-}"
 
 [ "$(cat "$destination/.stamp" 2>/dev/null)" != "$commit-$profile" ] || exit 0
 source=$(mktemp -d)

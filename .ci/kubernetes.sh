@@ -1,7 +1,7 @@
 #!/bin/sh
 # Prepares the cluster of tests/kubernetes: Kubernetes, the CSI sidecars and the conformance suite, built from their Go
-# modules; Debian's containerd and runc, extracted but not installed; all images; and a release for this
-# machine's architecture.
+# modules; Debian's containerd and runc, extracted but not installed; all images; a release for this
+# machine's architecture; and the previous release's chart and images.
 # Usage: .ci/kubernetes.sh [DIRECTORY]      DIRECTORY has Ashlar's binaries. Prints the output directory.
 # `make kubernetes-setup` builds what it needs, and runs it.
 set -eu
@@ -43,6 +43,23 @@ print(value)' $chart/values.yaml "$@"
     version=$(sed -n 's/^appVersion: //p' $chart/Chart.yaml)
     for image in ashlar ashlar-node; do
         save "localhost/$image" "$(value image registry)/$image:$version" $image
+    done
+    # The previous release's images are these, with its binaries.
+    . .ci/releases.sh
+    previous=$tools/previous
+    MORE_BINARIES="csi-driver ashlar-operator" .ci/build-old-release.sh "$previous/bin" debug
+    rm -rf "$previous/charts"
+    git archive $previous_release $chart | tar -x -C "$previous"
+    sed -n 's/^appVersion: //p' "$previous/$chart/Chart.yaml" >"$previous/version"
+    for image in ashlar ashlar-node; do
+        container=$(buildah from --pull-never "localhost/$image")
+        for program in "$(buildah mount "$container")"/usr/local/bin/*; do
+            old=$previous/bin/${program##*/}
+            [ ! -e "$old" ] || strip -o "$program" "$old"
+        done
+        buildah commit --quiet --rm "$container" localhost/previous >/dev/null
+        save localhost/previous "$(value image registry)/$image:$(cat "$previous/version")" "previous-$image"
+        buildah rmi localhost/previous >/dev/null
     done
     # Those of others are one program each, and a pod's first container has none.
     save localhost/ashlar-base:bookworm localhost/base:1 base

@@ -1,5 +1,6 @@
 //! Ashlar's Helm release, installed and upgraded as `docs/install/kubernetes.md` says.
 
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::Value;
@@ -28,6 +29,16 @@ impl<'a> Release<'a> {
 
     /// Installs the chart with disks on `storage`, unless the cluster has a release.
     pub fn install(cluster: &'a Cluster, storage: &[Node], settings: &[&str]) -> Self {
+        Self::install_chart(cluster, &current_chart(), storage, settings)
+    }
+
+    /// As [`Self::install`], with the chart of any release.
+    pub fn install_chart(
+        cluster: &'a Cluster,
+        chart: &Path,
+        storage: &[Node],
+        settings: &[&str],
+    ) -> Self {
         let release = Self::new(cluster);
         let system = release.system;
         if !system.get(&format!("namespace/{NAMESPACE}")).is_null() {
@@ -37,7 +48,9 @@ impl<'a> Release<'a> {
         for node in storage {
             system.run(&format!("label node {node} ashlar.io/storage=true"));
         }
-        release.install_with(&format!("--values={SOURCE}/values.yaml"), settings);
+        release.create_namespace();
+        let values = format!("--values={SOURCE}/values.yaml");
+        release.deploy("install", chart, &values, settings);
         assert!(release.ashlar("pool list").contains("main"));
         for pod in system.items("pods") {
             for container in list(&pod["status"]["containerStatuses"]) {
@@ -53,15 +66,20 @@ impl<'a> Release<'a> {
 
     /// Creates the namespace, and runs `helm install` with an argument that gives values.
     pub fn install_with(&self, values: &str, settings: &[&str]) {
+        self.create_namespace();
+        self.deploy("install", &current_chart(), values, settings);
+    }
+
+    fn create_namespace(&self) {
         self.system.run(&format!("create namespace {NAMESPACE}"));
         let level = "pod-security.kubernetes.io/enforce=privileged";
         self.system
             .run(&format!("label namespace {NAMESPACE} {level}"));
-        self.deploy("install", values, settings);
     }
 
     pub fn upgrade(&self, settings: &[&str]) {
-        self.deploy("upgrade", "--reset-then-reuse-values", settings);
+        let values = "--reset-then-reuse-values";
+        self.deploy("upgrade", &current_chart(), values, settings);
     }
 
     pub fn helm(&self, operation: &str) -> Command {
@@ -70,10 +88,9 @@ impl<'a> Release<'a> {
         helm
     }
 
-    fn deploy(&self, operation: &str, values: &str, settings: &[&str]) {
+    fn deploy(&self, operation: &str, chart: &Path, values: &str, settings: &[&str]) {
         let mut helm = self.helm(operation);
-        helm.arg(format!("{SOURCE}/../../charts/ashlar"));
-        helm.args([values, "--timeout=10m"]);
+        helm.arg(chart).args([values, "--timeout=10m"]);
         run(helm.args(settings.iter().map(|setting| format!("--set={setting}"))));
         self.wait_healthy();
     }
@@ -157,6 +174,10 @@ impl<'a> Release<'a> {
             (self.volume_count() == 0).then_some(())
         });
     }
+}
+
+fn current_chart() -> PathBuf {
+    Path::new(SOURCE).join("../../charts/ashlar")
 }
 
 /// Adds the snapshot controller, its CRDs and those of the Prometheus operator.

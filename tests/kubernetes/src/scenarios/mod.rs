@@ -26,6 +26,7 @@ mod shutdown;
 mod slow_link;
 mod snapshots;
 mod tutorial;
+mod upgrade;
 
 use std::time::Instant;
 
@@ -68,6 +69,7 @@ pub enum Scenario {
     ContainerNodes,
     Tutorial,
     Manifest,
+    Upgrade,
     ClusterRestore,
 }
 
@@ -100,6 +102,7 @@ impl Scenario {
             | Self::ContainerNodes
             | Self::Tutorial
             | Self::Manifest
+            | Self::Upgrade
             | Self::ClusterRestore => Setup::NoRelease,
             _ => Setup::Mixed,
         }
@@ -135,6 +138,7 @@ impl Scenario {
             Self::ContainerNodes => container_nodes::run(release),
             Self::Tutorial => tutorial::run(release),
             Self::Manifest => manifest::run(release),
+            Self::Upgrade => upgrade::run(release),
             Self::ClusterRestore => unreachable!("it opens its two clusters itself"),
         }
     }
