@@ -80,7 +80,9 @@ fn assert_all_run(release: &Release<'_>, version: &str) {
     };
     process::wait_until(&format!("all pods to run {version}"), || {
         let mut pods = release.system.items("pods");
-        pods.retain(|pod| pod["status"]["phase"] == "Running");
+        // The pods of drain guards do no work, and keep their image.
+        let is_guard = |pod: &Value| text(&pod["metadata"]["name"]).contains("-drain-");
+        pods.retain(|pod| pod["status"]["phase"] == "Running" && !is_guard(pod));
         let mut containers = pods.iter().flat_map(|pod| list(&pod["spec"]["containers"]));
         containers.all(is_current).then_some(())
     });
