@@ -41,8 +41,9 @@ impl Verdict {
         let (slot, layer, chunk) = key;
         let replica = index.by_slot(slot)?;
         let list = replica.trims.get(chunk, layer)?;
-        // A rebuild may still deliver older blocks to this replica's ancestors.
-        let is_unsettled = index.inherits_unsettled(slot, ChunkIndex(chunk), superblock);
+        // A salvage may still deliver older blocks to this replica, or a rebuild to its ancestors.
+        let is_unsettled = replica.header.sound < superblock.damage_incarnation
+            || index.inherits_unsettled(slot, ChunkIndex(chunk), superblock);
         let inherited = index.inherited_pages(slot, chunk);
         // Classes above count as well: until all replicas have one list, an older block may bear a
         // higher number.

@@ -2,18 +2,24 @@
 //! its data, and without a forced promotion.
 
 use ashlar_platform::sim::Rng;
+use ashlar_platform::testing::rounds;
 use ashlar_proto::ids::PAGE_SIZE;
-use storage_daemon::format::{ReplicaHeader, SUPERBLOCK_OFFSETS, Superblock};
+use storage_daemon::format::{
+    PageSector, PageState, ReplicaHeader, SUPERBLOCK_OFFSETS, Superblock, salt_of,
+};
 
 use crate::sim::cluster::Cluster;
 use crate::sim::history::{Kind, SECTOR};
+use crate::sim::metadata::VOLUME;
 use crate::sim::node::{self, Node};
 use crate::sim::run::{REQUESTS, answered, finish, judge, settle};
-use crate::sim::scenarios::scrubs;
+use crate::sim::scenarios::{clones, scrubs};
 use crate::sim::schedule::MS;
 use crate::sim::workload::{Request, Workload};
 
 const PAGE_SECTORS: u64 = (PAGE_SIZE / SECTOR) as u64;
+/// The pages that a layered volume uses.
+const PAGES: u64 = 6;
 
 fn superblock(node: &Node) -> Superblock {
     Superblock::decode(&node.disk.peek(SUPERBLOCK_OFFSETS[0], SECTOR)).unwrap()
@@ -213,4 +219,84 @@ fn replicas_that_lost_the_same_page_stay_corrupt() {
     read_for(&mut cluster, 60_000);
     assert_eq!(cluster.clients[&cluster.newest].in_flight.len(), 1);
     assert_eq!(corrupt_replicas(&cluster), 3);
+}
+
+/// Writes and trims parts of pages, with snapshots in between.
+fn layered(rng: &mut Rng) -> Cluster {
+    let mut setup = node::tests::cluster().setup;
+    setup.clones = rng.chance(1, 3);
+    let workload = Workload::generate(rng, setup.shape.size_bytes / SECTOR as u64, MS, 1);
+    let mut cluster = Cluster::new(setup, workload, REQUESTS, Rng::new(rng.below(1 << 32)));
+    cluster.nodes.values_mut().for_each(Node::migrate_now);
+    if cluster.setup.clones {
+        clones::prepare(&mut cluster, rng).unwrap();
+    }
+    cluster.heal();
+    settle(&mut cluster).unwrap();
+    for layer in 0..2 + rng.below(3) {
+        for page in 0..PAGES {
+            let blocks = 1 + rng.below(16);
+            let first = page * PAGE_SECTORS + rng.below(17 - blocks) * 8;
+            match rng.below(4) {
+                _ if layer == 0 => submit(&mut cluster, Kind::Write, first, blocks * 8),
+                0 => submit(&mut cluster, Kind::Write, first, blocks * 8),
+                1 => submit(&mut cluster, Kind::Zero, first, blocks * 8),
+                2 => submit(&mut cluster, Kind::Zero, page * PAGE_SECTORS, PAGE_SECTORS),
+                _ => {}
+            }
+        }
+        submit(&mut cluster, Kind::Flush, 0, 0);
+        if layer == 0 || rng.coin() {
+            assert!(cluster.metadata.take_snapshot(cluster.now()));
+            cluster.snapshot_reserved();
+            cluster.run_until(cluster.in_ms(200));
+        }
+    }
+    // Later flushes let the replicas purge the tombstones.
+    for _ in 0..3 {
+        submit(&mut cluster, Kind::Write, PAGES * PAGE_SECTORS, 8);
+        submit(&mut cluster, Kind::Flush, 0, 0);
+        cluster.run_until(cluster.in_ms(2_000));
+    }
+    cluster.errors_allowed = true;
+    cluster
+}
+
+/// Corrupts the checkpoint, and the sector of one of the volume's data pages with this number.
+fn orphan_some_layer(node: &mut Node, rng: &mut Rng, page: u64) {
+    let s = superblock(node);
+    let is_wanted = |physical: &u32| {
+        let bytes = node.disk.peek(s.geometry.sector_offset(*physical), SECTOR);
+        PageSector::decode(&bytes, *physical, salt_of(s.disk)).is_ok_and(|sector| {
+            (sector.state, sector.volume, sector.chunk.0) == (PageState::Owned, VOLUME, 0)
+                && u64::from(sector.page) == page
+        })
+    };
+    let layers: Vec<u32> = (0..s.page_high_water).filter(is_wanted).collect();
+    if let Some(physical) = rng.pick(&layers) {
+        let frame = s.geometry.page_offset(s.checkpoint.unwrap().first_page);
+        for at in [s.geometry.sector_offset(*physical) + 100, frame] {
+            node.disk.flip_bit(at, 0);
+        }
+    }
+}
+
+#[test]
+fn layered_volumes_survive_the_loss_of_different_pages_and_a_staggered_start() {
+    for seed in 0..rounds(12, 400) {
+        println!("seed {seed}");
+        let mut rng = Rng::new(seed);
+        let mut cluster = layered(&mut rng);
+        for (number, node) in &mut cluster.nodes {
+            let page = rng.below(PAGES / 3) * 3 + u64::from(*number) - 1;
+            orphan_some_layer(node, &mut rng, page);
+        }
+        for node in 1..=3 {
+            cluster.power_loss(node, (10 + rng.below(9_000)) * MS);
+        }
+        read_for(&mut cluster, 45_000);
+        assert_eq!(corrupt_replicas(&cluster), 0);
+        submit(&mut cluster, Kind::Read, 0, PAGES * PAGE_SECTORS);
+        assert_recovers(cluster);
+    }
 }

@@ -118,9 +118,14 @@ impl Merge {
     fn next_work(&mut self, view: &VolumeView) -> Requests {
         let members = self.reports.members();
         if !self.gaps.is_empty() {
-            let gaps = self
-                .gaps
-                .split_off(self.gaps.len().saturating_sub(COPIES_MAX));
+            let from = self.gaps.len().saturating_sub(COPIES_MAX);
+            let is_data = |gap: &Gap| gap.entry.state == BlockState::Data;
+            let (gaps, trims): (Vec<_>, Vec<_>) = self.gaps.drain(from..).partition(is_data);
+            if !trims.is_empty() {
+                self.gaps.extend(gaps);
+                self.step = Step::Restores;
+                return trims.iter().flat_map(tombstones_of).collect();
+            }
             let reads = gaps.iter().filter_map(read_of).collect();
             self.step = Step::Reads(gaps);
             reads
@@ -194,8 +199,10 @@ impl Merge {
             }
         }
         if rest.is_empty() {
-            for entries in blocks.values() {
-                let (gap, doubted) = self.reports.compare(entries);
+            let mut shows_data: BTreeMap<u16, bool> = BTreeMap::new();
+            for (at, entries) in &blocks {
+                let shows_data = shows_data.entry(at.block).or_default();
+                let (gap, doubted) = self.reports.compare(entries, shows_data);
                 self.gaps.extend(gap);
                 self.incomplete = self.incomplete.union(doubted);
             }
@@ -237,6 +244,14 @@ fn read_of(gap: &Gap) -> Option<(PeerId, RequestBody)> {
         exact_layer: true,
     };
     Some((gap.sources.first()?, RequestBody::Read(read)))
+}
+
+fn tombstones_of(gap: &Gap) -> Requests {
+    let (Entry { at, version, .. }, data) = (gap.entry, None);
+    to_each(
+        gap.missing,
+        &RequestBody::Restore(Restore { at, version, data }),
+    )
 }
 
 /// The Restore of a listed block, if a read has returned it intact.

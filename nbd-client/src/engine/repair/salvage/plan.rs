@@ -49,8 +49,13 @@ impl Reports {
     }
 
     /// Compares the members' entries for one block. Returns what to copy, and the members that may
-    /// lack the block even then.
-    pub fn compare(&self, entries: &[(PeerId, Entry)]) -> (Option<Gap>, PeerSet) {
+    /// lack the block even then. `shows_data` says whether the lower layers show data, and is
+    /// updated for the next one.
+    pub fn compare(
+        &self,
+        entries: &[(PeerId, Entry)],
+        shows_data: &mut bool,
+    ) -> (Option<Gap>, PeerSet) {
         let with = |test: &dyn Fn(&Entry) -> bool| -> PeerSet {
             entries
                 .iter()
@@ -66,8 +71,10 @@ impl Reports {
         let version = newest.map(|e| e.version).unwrap_or_default();
         let may_be_newer = with(&|e| e.version > version || e.version.is_zero());
         let others = self.members().without(may_be_newer);
+        let is_trimmed = newest.is_some_and(|e| e.state == BlockState::Tombstone);
+        let hides_data = std::mem::replace(shows_data, !is_trimmed);
         let gap = newest
-            .filter(|e| e.state == BlockState::Data)
+            .filter(|_| !is_trimmed || hides_data)
             .map(|entry| Gap {
                 entry,
                 sources: with(&|e| e.version == version && e.state == BlockState::Data),
@@ -122,7 +129,7 @@ mod tests {
             let report = |p| (p, loss(false, &[fate(p).1, 10 + u16::from(p)]));
             let reports = Reports::new((0..3).map(report).collect(), true);
             let entries: Vec<_> = (0..3).filter_map(|p| Some((p, fate(p).0?))).collect();
-            let (gap, doubted) = reports.compare(&entries);
+            let (gap, doubted) = reports.compare(&entries, &mut false);
             let is_proved = reports.cover_all(reports.members());
             if (0..3).any(|p| fate(p) == fates[0]) && (0..3).all(|p| fate(p) != fates[6]) {
                 assert!(is_proved && doubted.is_empty(), "{entries:?}");
@@ -134,6 +141,16 @@ mod tests {
                 assert!(result.is_some_and(is_right), "{peer} of {entries:?}");
             }
         }
+    }
+
+    #[test]
+    fn a_tombstone_is_copied_only_if_it_hides_data() {
+        let reports = Reports::new((0..2).map(|p| (p, loss(false, &[]))).collect(), false);
+        let trimmed = [(0, entry(BlockState::Tombstone, Version::new(1, 2)))];
+        let mut shows_data = true;
+        let (gap, _) = reports.compare(&trimmed, &mut shows_data);
+        assert_eq!(gap.map(|gap| gap.missing), Some(PeerSet::from_iter([1])));
+        assert!(reports.compare(&trimmed, &mut shows_data).0.is_none());
     }
 
     #[test]
