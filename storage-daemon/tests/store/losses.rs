@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use ashlar_proto::ids::*;
-use ashlar_proto::wire::{Cursor, Digest, Loss, block_checksum};
+use ashlar_proto::wire::{BlockState, Cursor, Digest, Loss, block_checksum};
 use storage_daemon::format::{ReplicaHeader, SLOT_BYTES, SUPERBLOCK_OFFSETS};
 use storage_daemon::store::*;
 
@@ -95,4 +95,72 @@ fn a_corrupt_slot_costs_no_other_replica() {
     }
     let h = Harness::open(disk, 1, 1);
     assert!(h.ready.unwrap().damaged && !h.store.replica(VOLUME).unwrap().damaged);
+}
+
+/// The sequence number `n` of the first epoch.
+fn v(n: u64) -> Version {
+    Version::new(1, n)
+}
+
+/// The same request, as a scrub or a salvage sends it.
+fn restored(mut request: StoreRequest) -> StoreRequest {
+    if let StoreRequest::Write { client, .. } | StoreRequest::Trim { client, .. } = &mut request {
+        *client = false;
+    }
+    request
+}
+
+#[test]
+fn a_corrupt_replica_keeps_a_tombstone_over_a_page_that_it_lost() {
+    let mut h = Harness::open(filled(), 1, 1);
+    h.put_layers(&layers::list_of(1, 1, &[1]));
+    h.call(trim_layer(0, 0, 16, v(2), 1)).unwrap();
+    h.flush(v(2), v(2));
+    h.idle();
+    let mut h = Harness::open(orphan(h.shutdown(), 0..1), 1, 1);
+    h.flush(v(2), v(2));
+    h.idle();
+    h.call(restored(write(0, 0, 1, VERSION))).unwrap();
+    assert_eq!(h.states(0, 1, 0), [(BlockState::Data, VERSION)]);
+    assert_eq!(h.states(0, 1, 1), [(BlockState::Tombstone, v(2))]);
+}
+
+/// The checkpoint still names the owner of the corrupt sector of blocks 16 to 31.
+fn with_a_bad_sector() -> Harness {
+    let mut h = Harness::open(filled(), 1, 1);
+    let s = h.disk.superblock();
+    let mut sectors = (0..s.page_high_water).map(|page| s.geometry.sector_offset(page) as usize);
+    let at = sectors.find(|at| h.disk.current.bytes(at + 6..at + 8) == [1, 1]);
+    h.disk.corrupt_sector(at.unwrap() as u64);
+    h
+}
+
+#[test]
+fn a_trim_erases_a_bad_sector_although_a_newer_write_is_written_back_first() {
+    let mut h = with_a_bad_sector();
+    h.call(trim(0, 16, 16, v(2))).unwrap();
+    h.call(write(0, 0, 1, v(3))).unwrap();
+    h.flush(v(3), v(3));
+    h.idle();
+    assert_eq!(
+        h.read_checked(0, 16, 16),
+        [(BlockState::Absent, Version::ZERO); 16]
+    );
+}
+
+#[test]
+fn a_restored_tombstone_erases_only_a_block_of_unknown_version() {
+    let mut h = with_a_bad_sector();
+    for block in [15, 16] {
+        h.call(restored(trim(0, block, 1, Version::new(0, 1))))
+            .unwrap();
+    }
+    h.flush(VERSION, Version::ZERO);
+    for _ in 0..2 {
+        let states = h.read_checked(0, 15, 3).into_iter().map(|(state, _)| state);
+        let expected = [BlockState::Data, BlockState::Tombstone, BlockState::Bad];
+        assert_eq!(states.collect::<Vec<_>>(), expected);
+        h = Harness::open(h.disk.after_power_cut(Cut::LoseAll), 2, 1);
+        h.idle();
+    }
 }

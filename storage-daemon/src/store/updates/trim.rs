@@ -2,21 +2,22 @@
 //!
 //! Invariants:
 //! - A trim reads no data pages. Its tombstone hides all older versions.
+//! - A restored tombstone also erases a block of unknown version, as any repair replaces one.
 //! - On a disk without a page for the tombstone table, the last quarter of the WAL's tombstone share
 //!   is for trims that free a page (docs/internals/store.md, "Tombstones").
 
 use ashlar_platform::planted::{PlantedBug, planted};
-use ashlar_proto::ids::{BLOCKS_PER_PAGE, BlockRange, ChunkIndex, VolumeId};
+use ashlar_proto::ids::{BLOCKS_PER_PAGE, BlockRange, ChunkIndex, Version, VolumeId};
 use ashlar_proto::wire::{self, BlockState, WriteOutcome};
+use smallvec::{SmallVec, smallvec};
 
 use crate::format::ENTRY_BYTES;
 use crate::store::api::{PullBlock, StoreCommand, StoreError, StoreReply};
 use crate::store::contents::Contents;
 use crate::store::contents::admission::{admit_tombstone, admit_wal, logged_tombstones_max};
 use crate::store::device::Device;
-use crate::store::index::Slot;
-use crate::store::index::pages_of;
 use crate::store::index::replica::Replica;
+use crate::store::index::{BlockKey, Slot, pages_of};
 use crate::store::request::{Ack, Answer, Stop, range_is_valid, respond};
 
 pub(super) fn apply_trim(
@@ -48,8 +49,31 @@ pub(super) fn apply_trim(
     if let Err(stop) = admit_tombstone(contents, 1) {
         return stop;
     }
-    if let Err(stop) = admit_wal(&device.config, &contents.wal, ENTRY_BYTES, 0) {
+    let key = BlockKey {
+        slot,
+        chunk: trim.range.chunk.0,
+        layer: trim.snapshot.0,
+        block: trim.range.first,
+    };
+    let (mut erased, mut bound) = (SmallVec::<[u32; 2]>::new(), Version::ZERO);
+    if !client && trim.range.count == 1 {
+        match contents.resolve_own_class(key) {
+            Err(sectors) => return Stop::Sectors(smallvec![sectors]),
+            Ok(found) if found.unversioned => {
+                bound = found.version;
+                erased = contents.index.rival_layers(key, bound);
+                erased.push(key.layer);
+            }
+            Ok(_) => {}
+        }
+    }
+    let bytes = ENTRY_BYTES + erased.len() * (ENTRY_BYTES + 4);
+    if let Err(stop) = admit_wal(&device.config, &contents.wal, bytes, 0) {
         return stop;
+    }
+    for layer in erased {
+        let page = BlockKey { layer, ..key }.page();
+        contents.append_erase(page, number, 1 << key.index(), bound);
     }
     if !planted(PlantedBug::TrimsIgnored) {
         contents.append_trim(

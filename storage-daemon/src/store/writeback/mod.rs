@@ -51,9 +51,9 @@ use crate::store::device::Device;
 use crate::store::device::io_queue::IoOwner;
 use crate::store::device::superblock::SuperblockAction;
 use crate::store::device::sync::SyncAction;
-use crate::store::index::PageKey;
 use crate::store::index::replica::Fragments;
 use crate::store::index::sector_cache::SectorCache;
+use crate::store::index::{PageKey, Slot};
 use crate::store::load::Load;
 use crate::store::snapshots::SnapshotJobs;
 use crate::store::space::reclaim::Reclaimer;
@@ -181,6 +181,8 @@ struct Pass {
     missing: BTreeSet<u32>,
     /// Number of pages built. The sectors they changed are in `dirty`.
     built: usize,
+    /// The replica whose pages are being built, and its `home_highest` before the first.
+    stored_before: Option<(Slot, Version)>,
     dirty: BTreeSet<u32>,
     /// Pages with a corrupt sector, and whether they hold blocks.
     repairs: BTreeMap<u32, bool>,
@@ -226,6 +228,7 @@ impl Pass {
             to_load: Vec::new(),
             missing: BTreeSet::new(),
             built: 0,
+            stored_before: None,
             dirty: BTreeSet::new(),
             repairs: BTreeMap::new(),
             pinned: Vec::new(),

@@ -41,6 +41,7 @@ impl Draft {
         replica: &Replica,
         key: PageKey,
         fragments: &[Fragment],
+        bound: Version,
     ) -> (Self, Fingerprint) {
         let (mut draft, mut sum) = (Self::default(), Fingerprint::default());
         for &fragment in fragments {
@@ -59,7 +60,7 @@ impl Draft {
                         Fingerprint::of_block(key.block(index).block, &b)
                     });
                 let (block, at) = (
-                    read.unwrap_or_else(|| lost_block(replica, sector.is_none())),
+                    read.unwrap_or_else(|| lost_block(bound, sector.is_none())),
                     usize::from(index),
                 );
                 if draft.blocks[at].state == StoredState::Absent
@@ -144,7 +145,8 @@ impl Pass {
         if home.is_none() && slots.is_empty() {
             return;
         }
-        let (mut draft, before) = Draft::load(cache, replica, key, &old);
+        let bound = self.stored_before(replica);
+        let (mut draft, before) = Draft::load(cache, replica, key, &old, bound);
         let stored = draft.blocks;
         self.apply_records(
             device,
@@ -236,6 +238,14 @@ impl Pass {
             replica.home_highest = replica.home_highest.max(highest);
         }
         self.outcomes.push_back(outcome);
+    }
+
+    /// Bounds the versions in the sectors that this pass has not changed. Its own pages must not
+    /// count, or a lost block could seem newer than a tombstone of this pass.
+    fn stored_before(&mut self, replica: &Replica) -> Version {
+        let known = self.stored_before.filter(|(slot, _)| *slot == replica.slot);
+        let first = (replica.slot, replica.home_highest);
+        self.stored_before.insert(known.unwrap_or(first)).1
     }
 
     /// Applies the planned records. A block goes to its slot among `slots`, or to the data page.
@@ -366,6 +376,7 @@ impl Pass {
     /// Replaces a corrupt or stale pack sector. Its blocks must stay marked as lost, or older layers
     /// would show through. Only the index knows them.
     fn mark_lost(&mut self, replica: &Replica, pack: &mut PackSector, is_corrupt: bool) {
+        let bound = self.stored_before(replica);
         for (chunk, stored) in replica.chunks.iter() {
             for Fragment {
                 page,
@@ -382,7 +393,7 @@ impl Pass {
                     chunk,
                     layer,
                     block,
-                    stored: lost_block(replica, is_corrupt),
+                    stored: lost_block(bound, is_corrupt),
                 };
                 let unknown = Fingerprint::UNKNOWN;
                 stored.set_fingerprint(unknown);
@@ -413,9 +424,9 @@ impl Pass {
 
 /// Stands for a block whose sector is corrupt, or else stale. The write of a stale sector was lost,
 /// and perhaps that of the data too.
-fn lost_block(replica: &Replica, is_corrupt: bool) -> PageBlock {
+fn lost_block(bound: Version, is_corrupt: bool) -> PageBlock {
     PageBlock {
-        version: replica.home_highest,
+        version: bound,
         checksum: if is_corrupt { DATA_IN_PLACE } else { 0 },
         state: StoredState::BadUnversioned,
     }

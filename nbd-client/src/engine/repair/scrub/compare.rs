@@ -4,7 +4,7 @@
 //! - Only versions at or below the watermark are compared. Every in-sync replica applied those, so
 //!   a difference is a disk fault. Above the watermark, a difference is a write in flight.
 //! - Only the highest version of a block is copied, and only from a replica that verified it.
-//! - Absent and trimmed blocks read the same, and replicas drop tombstones at different times (R9).
+//! - Replicas drop tombstones at different times (R9), so one may be absent where it hides nothing.
 //!   If some replicas have data and others nothing, versions cannot decide, so the replicas vote.
 //!   Data wins a tie. If it loses, an operator has to decide.
 
@@ -47,7 +47,7 @@ pub struct Fix {
 /// The result for one chunk.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Findings {
-    /// In ascending order.
+    /// Tombstones first, so that no restored data shows through. Otherwise in ascending order.
     pub fixes: Vec<Fix>,
     /// Bad blocks, counted per replica, repairable or not.
     pub bad: u64,
@@ -64,6 +64,18 @@ struct Seen {
     version: Version,
     checksum: u32,
 }
+
+/// What the lower layers of a block show after their repairs.
+#[derive(Clone, Copy, Default)]
+struct Shown {
+    /// The replicas that would read data.
+    peers: PeerSet,
+    /// The highest version in those layers. Only a newer tombstone hides it (S9).
+    version: Version,
+}
+
+/// The version of a tombstone that erases a block of unknown version, and hides nothing.
+const OLDEST: Version = Version::new(0, 1);
 
 /// Selects the replicas whose block satisfies a test.
 type Chosen<'a> = &'a dyn Fn(&dyn Fn(&Seen) -> bool) -> PeerSet;
@@ -106,9 +118,26 @@ pub fn compare(listings: &[&Listing], watermark: Version) -> Findings {
         }
     }
     let mut findings = Findings::default();
+    let mut shown: BTreeMap<u16, Shown> = BTreeMap::new();
     for (at, seen) in blocks {
-        judge(at, &seen, listings, watermark, &mut findings);
+        let shown = shown.entry(at.block).or_default();
+        judge(at, &seen, listings, (watermark, *shown), &mut findings);
+        for (seen, listing) in seen.iter().zip(listings) {
+            match seen.state {
+                BlockState::Data | BlockState::Bad => shown.peers.insert(listing.peer),
+                BlockState::Tombstone => shown.peers.remove(listing.peer),
+                BlockState::Absent => continue,
+            };
+            shown.version = shown.version.max(seen.version);
+        }
+        if let Some(fix) = findings.fixes.last().filter(|fix| fix.at == at) {
+            shown.peers = match fix.data {
+                Some(_) => shown.peers.union(fix.behind),
+                None => shown.peers.without(fix.behind),
+            };
+        }
     }
+    findings.fixes.sort_by_key(|fix| fix.data.is_some());
     findings
 }
 
@@ -116,7 +145,7 @@ fn judge(
     at: Cursor,
     seen: &[Seen],
     listings: &[&Listing],
-    watermark: Version,
+    (watermark, below): (Version, Shown),
     findings: &mut Findings,
 ) {
     let peers = |test: &dyn Fn(&Seen) -> bool| -> PeerSet {
@@ -145,39 +174,37 @@ fn judge(
         findings.differing += 1;
         return findings.unrecoverable.push(at);
     }
-    let behind = if top.state == BlockState::Data {
-        peers(&|s| s.state != BlockState::Bad && !is_top(s))
-    } else {
-        peers(&|s| s.state == BlockState::Data)
-    };
+    let absent = peers(&|s| s.state == BlockState::Absent);
+    let exposed = absent.intersection(below.peers);
     let older =
         |s: &Seen| s.state == BlockState::Bad && !s.version.is_zero() && s.version < top.version;
     let older = peers(&older);
-    if !behind.is_empty() || !older.is_empty() {
-        findings.differing += 1;
-    }
-    let sources = peers(&is_top);
-    if top.state == BlockState::Data {
-        // A replica with an older tombstone missed the write, and cannot have seen a later trim.
-        let without = peers(&|s| s.state == BlockState::Absent);
-        if witnesses(without, listings) > witnesses(sources, listings) {
-            return findings.unrecoverable.push(at);
+    let behind = match top.state {
+        BlockState::Data => older.union(peers(&|s| s.state != BlockState::Bad && !is_top(s))),
+        BlockState::Tombstone => {
+            let hidden = peers(&|s| matches!(s.state, BlockState::Data | BlockState::Bad));
+            match top.version > below.version {
+                true => hidden.union(exposed),
+                false => hidden,
+            }
         }
-    } else if !bad.without(older).is_empty() {
-        // The other replicas have no data here, so reads are unaffected, but no repair is possible.
-        findings.unrecoverable.push(at);
+        // Nobody drops a tombstone that hides data, so the others have lost this block too.
+        _ if !exposed.is_empty() => return findings.unrecoverable.push(at),
+        _ => bad,
+    };
+    findings.differing += u64::from(!behind.is_empty());
+    let sources = peers(&is_top);
+    // A replica with an older tombstone missed the write, and cannot have seen a later trim.
+    if top.state == BlockState::Data && witnesses(absent, listings) > witnesses(sources, listings) {
+        return findings.unrecoverable.push(at);
     }
     let fix = Fix {
         at,
-        version: top.version,
+        version: top.version.max(OLDEST),
         data: (top.state == BlockState::Data).then_some(top.checksum),
         sources,
-        bad: if top.state == BlockState::Data {
-            bad.without(older)
-        } else {
-            PeerSet::EMPTY
-        },
-        behind: behind.union(older),
+        bad: bad.without(behind),
+        behind,
     };
     if !fix.bad.is_empty() || !fix.behind.is_empty() {
         findings.fixes.push(fix);
@@ -358,8 +385,44 @@ mod tests {
         let result = found(&listings(&[&[rotten], &[data(1, 7)]]));
         assert_eq!((result.bad, result.differing), (1, 0));
         assert_eq!(result.fixes[0].bad, peers(&[0]));
-        let alone = found(&listings(&[&[rotten], &[]]));
-        assert_eq!((alone.fixes.len(), alone.unrecoverable.len()), (0, 1));
+        for (other, version) in [(&[][..], OLDEST), (&[trimmed(1, 7)], Version::new(2, 7))] {
+            let result = found(&listings(&[&[rotten], other]));
+            let fix = result.fixes[0];
+            assert_eq!((fix.data, fix.version), (None, version));
+            assert_eq!((fix.behind, result.unrecoverable), (peers(&[0]), vec![]));
+        }
+        let lower = in_layer(0, data(1, 5));
+        let lost_twice = found(&listings(&[&[lower, rotten], &[lower]]));
+        assert_eq!(
+            (lost_twice.fixes, lost_twice.unrecoverable),
+            (vec![], vec![at(1)])
+        );
+    }
+
+    fn in_layer(layer: u32, mut entry: Entry) -> Entry {
+        entry.at.snapshot = SnapshotNumber(layer);
+        entry
+    }
+
+    #[test]
+    fn a_missing_tombstone_is_a_difference_where_it_would_hide_data() {
+        let (old, trim) = (in_layer(0, data(1, 5)), trimmed(1, 7));
+        let repairs = |of: &[&[Entry]]| -> Vec<_> {
+            let fixes = found(&listings(of)).fixes.into_iter();
+            fixes.map(|fix| (fix.at.snapshot.0, fix.behind)).collect()
+        };
+        assert_eq!(
+            repairs(&[&[old, trim], &[old], &[old]]),
+            [(1, peers(&[1, 2]))]
+        );
+        let both = [(1, peers(&[1])), (0, peers(&[1]))];
+        assert_eq!(
+            repairs(&[&[old, trim], &[]]),
+            both,
+            "the tombstone goes first"
+        );
+        let again = in_layer(2, trimmed(1, 9));
+        assert_eq!(repairs(&[&[old, trim, again], &[old, trim]]), []);
     }
 
     #[test]

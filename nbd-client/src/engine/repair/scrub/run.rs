@@ -141,6 +141,8 @@ pub struct Run {
     fixes: VecDeque<Fix>,
     /// A replica lacked a block of the current chunk.
     found_missing: bool,
+    /// The repairs restore both tombstones and data. A replica may purge the former in between.
+    repeats_chunk: bool,
     repair: Option<Repair>,
     next_at: Time,
 }
@@ -160,6 +162,7 @@ impl Run {
             failures: 0,
             fixes: VecDeque::new(),
             found_missing: false,
+            repeats_chunk: false,
             repair: None,
             next_at: now,
         }
@@ -421,6 +424,11 @@ impl Run {
         let behind = found.fixes.iter().map(|fix| fix.behind);
         let behind = behind.fold(PeerSet::EMPTY, PeerSet::union);
         self.found_missing = !behind.is_empty();
+        let restores = |is_data: bool| {
+            let mut fixes = found.fixes.iter();
+            fixes.any(|fix| fix.data.is_some() == is_data && !fix.behind.is_empty())
+        };
+        self.repeats_chunk = restores(false) && restores(true) && self.rechecks < RECHECKS_MAX;
         deps.rebuilder.avoid_sources(cx, self.group, behind);
         self.fixes = found.fixes.into();
         self.enter(Stage::Repairing);
@@ -460,7 +468,12 @@ impl Run {
             self.next_at = deps.cx.after(RETRY_DELAY);
             return false;
         }
-        self.next_chunk();
+        if self.repeats_chunk {
+            self.rechecks += 1;
+            self.begin_chunk();
+        } else {
+            self.next_chunk();
+        }
         true
     }
 
