@@ -80,7 +80,9 @@ pub fn plan(
         }
     }
     for id in state.unmade_clones() {
-        let volume = due(id, Job::Open);
+        // An open that is due for an unclean close is no longer due once a daemon has begun it.
+        let is_begun = |v: &Volume| v.is_in_care() && node_of(before, id).is_some();
+        let volume = due(id, Job::Open).or(state.volume(id).filter(|v| !wanted(id) && is_begun(v)));
         if volume.is_some_and(|v| can_only_be_held(state, v, view)) {
             candidates.insert((in_vain(id), ONLY_TO_OPEN, id));
         }

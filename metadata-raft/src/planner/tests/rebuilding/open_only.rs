@@ -181,3 +181,27 @@ fn a_volume_that_nobody_ever_opened_waits_for_no_disk_that_is_away() {
     open(&mut state, VOLUME, CLIENT);
     assert!(look(&state).is_empty(), "there may be something by now");
 }
+
+#[test]
+fn a_daemon_keeps_the_order_to_repeat_an_interrupted_first_open() {
+    let mut state = used(true);
+    clone(&mut state, None);
+    run(
+        &mut state,
+        Operation::OpenVolume(opening(CLONE, NodeId::NIL)),
+    );
+    let interrupted = Operation::CloseVolume {
+        volume: CLONE,
+        client: CLIENT,
+        epoch: state.volume(CLONE).unwrap().epoch,
+        clean: false,
+    };
+    run(&mut state, interrupted);
+    let orders = plan(&state);
+    let node = *orders.keys().next().unwrap();
+    run(&mut state, Operation::OpenToCare(opening(CLONE, node)));
+    let caps = offline_rebuild::Caps::default();
+    assert_eq!(care_for(&state, &Fake::default(), caps, &orders), orders);
+    close(&mut state, CLONE, true);
+    assert!(care_for(&state, &Fake::default(), caps, &orders).is_empty());
+}
