@@ -7,10 +7,12 @@
 //!
 //! Invariant: once another connection is used, a partitioned connection is not read again, unless:
 //! - its client has acknowledged new data, which an abandoned socket never does (it only
-//!   acknowledges retransmissions); or
-//! - the network has been up for [`LATE`], so all old requests have arrived.
+//!   acknowledges retransmissions);
+//! - the network has been up for [`LATE`], so all old requests have arrived; or
+//! - the other connection was cut off at the same time, and this one has structured replies. Only
+//!   the kernel resends on a connection that it already has, and it never negotiates those.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ashlar_platform::clock::Time;
@@ -21,6 +23,8 @@ use crate::client::messages::Endpoint;
 
 /// A client that owes an answer for so long is cut off: it is asked after five seconds of silence, and then every two.
 const SILENCE: Duration = Duration::from_secs(8);
+/// A connection that owes a response for this long shares the partition of another.
+const SHARED_SILENCE: Duration = Duration::from_secs(2);
 /// How often it is looked. With [`SILENCE`] it is less than what clients wait before they give up.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// TCP sends again every two minutes at the longest, and for a connection that was given up not for much longer than that.
@@ -32,6 +36,8 @@ pub(super) struct Partitions {
     looked_at: Time,
     /// When nothing was heard of them last, and how many bytes had been sent to them by then.
     conns: BTreeMap<ConnId, (Time, u64)>,
+    /// For those of them that resend nothing elsewhere: the connections that were cut off too.
+    companions: BTreeMap<ConnId, BTreeSet<ConnId>>,
 }
 
 impl Partitions {
@@ -44,6 +50,36 @@ impl Partitions {
         {
             self.conns.remove(&conn);
         }
+    }
+
+    /// Judges all connections. The flags of each are `stalled`, and whether it has structured replies.
+    pub fn judge_all(&mut self, now: Time, all: &[(ConnId, PeerSigns, bool, bool)]) {
+        let cut_off = all.iter().filter(|(_, s, ..)| s.silent >= SHARED_SILENCE);
+        for &(conn, signs, stalled, is_structured) in all {
+            self.judge(now, conn, signs, stalled);
+            if is_structured && signs.silent >= SILENCE {
+                // A connection that has worked during this partition may have taken over.
+                let now_silent = cut_off.clone().map(|(other, ..)| *other);
+                self.companions
+                    .entry(conn)
+                    .or_insert_with(|| now_silent.collect());
+            }
+        }
+        self.companions
+            .retain(|conn, _| self.conns.contains_key(conn));
+    }
+
+    /// A partitioned connection whose requests may have been resent on `by`.
+    fn overtaken_by(&self, by: ConnId) -> Option<ConnId> {
+        let is_companion = |conn| {
+            self.companions
+                .get(conn)
+                .is_some_and(|all| all.contains(&by))
+        };
+        let mut conns = self.conns.keys();
+        conns
+            .find(|conn| **conn != by && !is_companion(*conn))
+            .copied()
     }
 }
 
@@ -61,22 +97,21 @@ impl Export {
         self.partitions
             .conns
             .retain(|conn, _| peers.contains_key(conn));
-        for (conn, peer) in peers {
-            if let Some(signs) = reactor.peer_signs(*conn) {
-                self.partitions.judge(now, *conn, signs, peer.stalled);
-            }
-        }
+        let all = peers.iter().filter_map(|(conn, peer)| {
+            let is_structured = peer.protocol.negotiated().structured;
+            Some((
+                *conn,
+                reactor.peer_signs(*conn)?,
+                peer.stalled,
+                is_structured,
+            ))
+        });
+        self.partitions.judge_all(now, &Vec::from_iter(all));
     }
 
     /// A client's request was begun: ends the connections of others that were cut off.
     pub(super) fn drop_overtaken(&mut self, by: ConnId, reactor: &mut Reactor) {
-        while let Some(conn) = self
-            .partitions
-            .conns
-            .keys()
-            .find(|conn| **conn != by)
-            .copied()
-        {
+        while let Some(conn) = self.partitions.overtaken_by(by) {
             self.partitions.conns.remove(&conn);
             if self.peers.contains_key(&conn) {
                 tracing::warn!(

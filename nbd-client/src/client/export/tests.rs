@@ -324,6 +324,28 @@ fn who_was_cut_off_is_ended_once_another_client_is_used_unless_nothing_old_can_c
     }
 }
 
+#[test]
+fn connections_that_were_cut_off_together_both_continue_unless_they_may_be_the_kernels() {
+    let signs = |seconds| ashlar_platform::reactor::PeerSigns {
+        silent: Duration::from_secs(seconds),
+        sent: 100,
+        confirmed: 50,
+    };
+    for (other_silent, is_structured, stays) in
+        [(7, true, true), (0, true, false), (7, false, false)]
+    {
+        let mut f = fixture(&[]);
+        let (other, _client) = f.connect(&request(READ, 512));
+        let all = [
+            (f.conn, signs(12), false, is_structured),
+            (other, signs(other_silent), false, is_structured),
+        ];
+        f.export.partitions.judge_all(START, &all);
+        f.export.pump(START, other, &mut f.reactor);
+        assert_eq!(f.export.peers.contains_key(&f.conn), stays);
+    }
+}
+
 /// What is kept of a write keeps the buffer that it came in.
 #[test]
 fn two_writes_of_128_kib_share_a_receive_buffer() {
