@@ -188,7 +188,7 @@ pub fn format(path: &Path, request: &FormatRequest) -> Result<Superblock, DiskEr
     };
     match contents(&disk)? {
         Contents::Blank => {}
-        _ if request.force => {}
+        _ if request.force => erase_signatures(&disk).map_err(io(&disk, "erase"))?,
         Contents::Ashlar(superblock) => {
             return Err(DiskError::Formatted {
                 path: path.to_owned(),
@@ -237,6 +237,24 @@ pub fn format(path: &Path, request: &FormatRequest) -> Result<Superblock, DiskEr
             path: path.to_owned(),
         }),
     }
+}
+
+/// Zeroes the places where other formats keep a second header, from which a tool would "repair" the
+/// disk: LUKS2's within the first 4 MiB, and GPT's, RAID's and ZFS's at the end.
+fn erase_signatures(disk: &DiskFile) -> std::io::Result<()> {
+    use std::io::Seek as _;
+    use std::os::unix::fs::FileExt as _;
+    const START_BYTES: u64 = (4 << 20) + COPY_BYTES as u64;
+    // Without direct I/O, because the last sector need not end a block.
+    let mut file = std::fs::File::options().write(true).open(disk.path())?;
+    let size = file.seek(std::io::SeekFrom::End(0))?;
+    for range in [
+        0..START_BYTES.min(size),
+        size.saturating_sub(BLANK_BYTES)..size,
+    ] {
+        file.write_all_at(&vec![0; (range.end - range.start) as usize], range.start)?;
+    }
+    file.sync_all()
 }
 
 /// Writes the WAL of a preallocated file. The first write to an extent changes the host's metadata,
@@ -332,6 +350,30 @@ pub fn join_cluster(path: &Path, cluster: ClusterId) -> Result<Superblock, DiskE
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_forced_format_erases_second_headers() {
+        use std::os::unix::fs::FileExt as _;
+        const SIZE: u64 = (256 << 20) + 512;
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("disk");
+        let file = std::fs::File::create_new(&path).unwrap();
+        file.set_len(SIZE).unwrap();
+        let offsets = [0x4000, 0x8_0000, 0x40_0000, SIZE - 512];
+        for offset in offsets {
+            file.write_all_at(b"HEADER", offset).unwrap();
+        }
+        let request = FormatRequest {
+            force: true,
+            ..FormatRequest::default()
+        };
+        format(&path, &request).unwrap();
+        for offset in offsets {
+            let mut found = [0; 6];
+            file.read_exact_at(&mut found, offset).unwrap();
+            assert_ne!(&found, b"HEADER", "at {offset}");
+        }
+    }
 
     const SIZE: u64 = 64 << 20;
 
