@@ -96,10 +96,7 @@ impl Secret {
         match self {
             Self::Raw(raw) => Some(*raw),
             Self::Passphrase(bytes) => {
-                // In big-endian UTF-16, `parse` removed half of the final line feed.
-                let half = bytes.len() % 2 == 1 && bytes.ends_with(&[0]);
-                let bytes = &bytes[..bytes.len() - usize::from(half)];
-                let text = String::from_utf8(file::to_utf8(bytes)).ok()?;
+                let text = String::from_utf8(decoded(bytes)).ok()?;
                 parse_hex(&text.trim().to_ascii_lowercase())
             }
         }
@@ -204,13 +201,38 @@ impl Keys {
     }
 }
 
-/// The same passphrase with other trailing white space: none, or what an editor easily adds. The key
-/// id decides among them.
+/// The passphrase as an editor may have saved it otherwise: with other trailing white space, with or
+/// without a byte order mark, or in UTF-16. The key id decides among them.
 fn spellings(words: &[u8]) -> impl Iterator<Item = Vec<u8>> {
-    let endings = ["", " ", "\n", "\r\n", "\t"].into_iter();
-    endings
-        .map(|end| [words.trim_ascii_end(), end.as_bytes()].concat())
-        .filter(move |other| other != words)
+    let (text, mut all) = (decoded(words), Vec::new());
+    let mut add = |bytes: Vec<u8>| {
+        if bytes != words && !all.contains(&bytes) {
+            all.push(bytes);
+        }
+    };
+    for plain in [words, &text] {
+        for end in ["", " ", "\n", "\r\n", "\t"] {
+            add([plain.trim_ascii_end(), end.as_bytes()].concat());
+        }
+    }
+    if let Ok(text) = std::str::from_utf8(text.trim_ascii_end()) {
+        add(format!("\u{feff}{text}").into_bytes());
+        for end in ["\r\n", "\n", ""] {
+            let units = Vec::from_iter(format!("\u{feff}{text}{end}").encode_utf16());
+            for order in [u16::to_le_bytes, u16::to_be_bytes] {
+                let file = Vec::from_iter(units.iter().copied().flat_map(order));
+                add(file.strip_suffix(b"\n").unwrap_or(&file).to_vec());
+            }
+        }
+    }
+    all.into_iter()
+}
+
+/// A passphrase in UTF-8, without a byte order mark.
+fn decoded(bytes: &[u8]) -> Vec<u8> {
+    // In big-endian UTF-16, `Secret::parse` removed half of the final line feed.
+    let half = bytes.len() % 2 == 1 && bytes.ends_with(&[0]);
+    file::to_utf8(&bytes[..bytes.len() - usize::from(half)])
 }
 
 /// The key of the names of content in a repository without encryption.
@@ -255,6 +277,29 @@ fn master(spec: &KeySpec, secret: &Secret) -> Result<[u8; 32]> {
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_typed_passphrase_and_an_editors_file_open_each_others_repository() {
+        let words = "correct horse battery staple";
+        let utf16 = |order: fn(u16) -> [u8; 2]| {
+            Vec::from_iter(
+                format!("\u{feff}{words}\r\n")
+                    .encode_utf16()
+                    .flat_map(order),
+            )
+        };
+        let typed = Secret::parse(format!("{words}\n").as_bytes()).unwrap();
+        let marked = format!("\u{feff}{words}\r\n").into_bytes();
+        for file in [marked, utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
+            let saved = Secret::parse(&file).unwrap();
+            for (first, second) in [(&saved, &typed), (&typed, &saved)] {
+                let (mut spec, _) = Keys::create(&Secret::Raw([1; 32])).unwrap();
+                (spec.derivation, spec.memory_kib, spec.passes) = ("argon2id".into(), 8, 1);
+                spec.key_id = key_id(&master(&spec, first).unwrap());
+                assert!(Keys::open(&spec, second).is_ok(), "{file:?}");
+            }
+        }
+    }
 
     #[test]
     fn only_a_passphrase_waits_for_another_derivation() {
