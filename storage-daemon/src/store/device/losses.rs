@@ -4,76 +4,89 @@
 //! - The record covers all damage since its incarnation, or there is none.
 //! - Restored blocks leave only the report. The record could become durable before they do.
 
-use std::collections::BTreeMap;
-
 use ashlar_proto::ids::Incarnation;
 use ashlar_proto::wire::{Loss, Write};
 
 use crate::format::{LossRecord, Superblock};
+use crate::store::index::PAGE;
 use crate::store::index::replica::Replica;
-use crate::store::index::{BlockKey, PAGE, PageKey};
-
-/// Every block of the lost sectors may belong to another page, in several clones.
-const RESTORED_PAGES_MAX: usize = 16 * LossRecord::MARKS_MAX;
 
 #[derive(Default)]
 pub(crate) struct Losses {
     record: Option<LossRecord>,
-    /// The blocks restored since the open that have a mark of the record.
-    restored: BTreeMap<PageKey, Restored>,
+    /// The record's loss, less the blocks that were restored since the open.
+    unrestored: Unrestored,
 }
 
-/// The restored blocks of one page.
+/// Marks, by lost page.
 #[derive(Default)]
-struct Restored {
-    marks: [Option<u16>; PAGE],
-    /// The replica is a clone, so they may be its parent's blocks, which that still lacks.
-    is_shared: bool,
+struct Unrestored {
+    pages: Vec<LostPage>,
+    restored_zeroes: usize,
 }
 
-impl Restored {
-    /// Whether a lost page with these marks held the blocks. Zeroes alone match too many pages.
-    fn identifies(&self, page: &[Option<u16>]) -> bool {
-        // A clone may have identified the page already, which removed its zeroes.
-        let matches = |(restored, lost): (&Option<u16>, &Option<u16>)| {
-            restored.is_none_or(|mark| mark == lost.unwrap_or(Loss::ZEROES))
-        };
-        self.marks.iter().flatten().any(|m| *m != Loss::ZEROES)
-            && self.marks.iter().zip(page).all(matches)
-    }
+struct LostPage {
+    marks: Vec<u16>,
+    /// Some of its data was restored, so its zeroes count as unwritten.
+    is_identified: bool,
 }
 
-/// The marks of a record, a page at a time, that the restored blocks do not account for.
-fn unrestored<'a>(marks: &[u16], restored: impl Iterator<Item = &'a Restored>) -> Vec<u16> {
-    let mut left: Vec<Option<u16>> = marks.iter().copied().map(Some).collect();
-    let mut unplaced = Vec::new();
-    for blocks in restored {
-        let removed = if blocks.is_shared {
-            [None; PAGE]
-        } else {
-            blocks.marks
+impl Unrestored {
+    fn new(marks: &[u16]) -> Self {
+        let page = |marks: &[u16]| LostPage {
+            marks: marks.to_vec(),
+            is_identified: false,
         };
-        match left.chunks_mut(PAGE).find(|page| blocks.identifies(page)) {
-            Some(page) => {
-                for (mark, removed) in page.iter_mut().zip(removed) {
-                    mark.take_if(|mark| removed.is_some() || *mark == Loss::ZEROES);
-                }
-            }
-            None => unplaced.extend(removed.into_iter().flatten()),
+        Self {
+            pages: marks.chunks(PAGE).map(page).collect(),
+            restored_zeroes: 0,
         }
     }
-    for mark in unplaced {
-        left.iter_mut().find_map(|m| m.take_if(|m| *m == mark));
+
+    /// `is_shared`: the block may be a parent's, which still lacks it.
+    fn on_restored(&mut self, mark: u16, is_shared: bool) {
+        if mark == Loss::ZEROES {
+            self.restored_zeroes += usize::from(!is_shared);
+            return;
+        }
+        for page in &mut self.pages {
+            if let Some(at) = page.marks.iter().position(|lost| *lost == mark) {
+                page.is_identified = true;
+                if !is_shared {
+                    page.marks.swap_remove(at);
+                }
+                return;
+            }
+        }
     }
-    left.into_iter().flatten().collect()
+
+    fn marks(&self) -> Vec<u16> {
+        // Restored zeroes may all belong to an identified page.
+        let is_ambiguous = self.pages.iter().any(|page| page.is_identified);
+        let mut restored = if is_ambiguous {
+            0
+        } else {
+            self.restored_zeroes
+        };
+        let mut marks = Vec::new();
+        for page in &self.pages {
+            for &mark in &page.marks {
+                match mark {
+                    Loss::ZEROES if page.is_identified => {}
+                    Loss::ZEROES if restored > 0 => restored -= 1,
+                    _ => marks.push(mark),
+                }
+            }
+        }
+        marks
+    }
 }
 
 impl Losses {
     pub(crate) fn new(record: Option<LossRecord>) -> Self {
-        Self {
-            record: record.filter(|r| r.loss.marks.len() <= LossRecord::MARKS_MAX),
-            restored: BTreeMap::new(),
-        }
+        let record = record.filter(|r| r.loss.marks.len() <= LossRecord::MARKS_MAX);
+        let unrestored = Unrestored::new(record.as_ref().map_or(&[], |r| &r.loss.marks));
+        Self { record, unrestored }
     }
 
     pub(crate) fn record(&self) -> Option<&LossRecord> {
@@ -113,7 +126,7 @@ impl Losses {
             .of(superblock, replica)
             .filter(|_| !lost_parent)?
             .clone();
-        loss.marks = unrestored(&loss.marks, self.restored.values());
+        loss.marks = self.unrestored.marks();
         Some(loss)
     }
 
@@ -136,19 +149,9 @@ impl Losses {
         let (Some(loss), [checksum]) = (self.of(superblock, replica), &write.checksums[..]) else {
             return;
         };
-        let mark = Loss::mark(*checksum);
         // Without its tombstones, the replica may instead have trimmed the block.
-        let was_lost = write.version <= replica.watermark && !loss.layering;
-        if was_lost && loss.marks.contains(&mark) && self.restored.len() < RESTORED_PAGES_MAX {
-            let key = BlockKey {
-                slot: replica.slot,
-                chunk: write.range.chunk.0,
-                layer: write.snapshot.0,
-                block: write.range.first,
-            };
-            let page = self.restored.entry(key.page()).or_default();
-            page.marks[usize::from(key.index())] = Some(mark);
-            page.is_shared |= replica.base.is_some();
+        if write.version <= replica.watermark && !loss.layering {
+            (self.unrestored).on_restored(Loss::mark(*checksum), replica.base.is_some());
         }
     }
 }
@@ -162,33 +165,25 @@ mod tests {
         marks.iter().copied().chain(zeroes).take(PAGE).collect()
     }
 
-    fn restored(marks: &[u16], is_shared: bool) -> Restored {
-        Restored {
-            marks: std::array::from_fn(|at| marks.get(at).copied()),
-            is_shared,
-        }
-    }
-
-    fn left(pages: &[&[u16]], restored: &[Restored]) -> Vec<u16> {
+    fn left(pages: &[&[u16]], restored: &[u16], is_shared: bool) -> Vec<u16> {
         let marks: Vec<u16> = pages.iter().flat_map(|marks| page(marks)).collect();
-        unrestored(&marks, restored.iter())
+        let mut unrestored = Unrestored::new(&marks);
+        for mark in restored {
+            unrestored.on_restored(*mark, is_shared);
+        }
+        unrestored.marks()
     }
 
     #[test]
     fn an_identified_page_keeps_only_the_marks_of_data_that_is_still_missing() {
-        assert_eq!(left(&[&[5, 6, 7]], &[restored(&[5, 6], false)]), [7]);
-        assert_eq!(left(&[&[5, 6]], &[restored(&[5, 6], true)]), [5, 6]);
+        assert_eq!(left(&[&[5, 6, 7]], &[6, 5], false), [7]);
+        assert_eq!(left(&[&[5, 6]], &[5, 6], true), [5, 6]);
     }
 
     #[test]
-    fn blocks_in_other_places_identify_no_page() {
-        let zeroes = left(&[&[5, 6]], &[restored(&[6, 5], false)]);
-        assert_eq!(zeroes, [Loss::ZEROES; 14]);
-    }
-
-    #[test]
-    fn zeroes_restored_to_one_page_leave_a_lost_page_of_zeroes_in_the_report() {
-        let others = [restored(&page(&[5]), false), restored(&page(&[6]), false)];
-        assert_eq!(left(&[&[], &[5], &[6]], &others), page(&[]));
+    fn a_lost_page_of_zeroes_leaves_the_report_only_with_its_own_blocks() {
+        assert_eq!(left(&[&[]], &page(&[]), false), [0; 0]);
+        let others = [page(&[5]), page(&[6])].concat();
+        assert_eq!(left(&[&[], &[5], &[6]], &others, false), page(&[]));
     }
 }
