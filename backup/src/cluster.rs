@@ -3,7 +3,8 @@
 use std::io;
 use std::time::Duration;
 
-use ashlar_platform::grpc::{CallError, FailoverClient, RetryPolicy};
+use ashlar_platform::grpc::{CallError, FailoverClient, RetryLimit, RetryPolicy};
+use ashlar_platform::unstable::call_any_service;
 use ashlar_proto::ids::ClientId;
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::rpc::metadata::metadata_client::MetadataClient;
@@ -45,10 +46,44 @@ impl Cluster {
         request: Q,
         send: impl AsyncFn(MetadataClient<Channel>, Q) -> std::result::Result<Response<A>, Status>,
     ) -> Result<A> {
-        let response = self.client.unary(&self.policy, operation, request, send);
-        response
-            .await
-            .map_err(|error| call_failure(operation, &error))
+        let response = self.try_call(operation, request, send).await;
+        response.map_err(|error| call_failure(operation, &error))
+    }
+
+    /// Like [`Self::call`], with the member's status in the error.
+    pub(crate) async fn try_call<Q: Clone, A>(
+        &self,
+        operation: &str,
+        request: Q,
+        send: impl AsyncFn(MetadataClient<Channel>, Q) -> std::result::Result<Response<A>, Status>,
+    ) -> std::result::Result<A, CallError> {
+        (self.client.unary(&self.policy, operation, request, send)).await
+    }
+
+    /// Like [`Self::call`], for any service of the members: `send` gets a member's channel.
+    pub(crate) async fn call_any_service<A, F>(
+        &self,
+        operation: &str,
+        send: impl FnMut(Channel) -> F,
+    ) -> std::result::Result<A, CallError>
+    where
+        F: Future<Output = std::result::Result<Response<A>, Status>>,
+    {
+        call_any_service(&self.client, &self.policy, operation, send).await
+    }
+
+    /// The same cluster, for calls that try each member once, and the next one after `delay`.
+    pub(crate) fn hedged(mut self, delay: Duration) -> Self {
+        (self.policy.limit, self.policy.hedge_after) = (RetryLimit::OneRound, Some(delay));
+        self
+    }
+
+    pub(crate) async fn feature_level(&self) -> Result<u32> {
+        let request = pb::GetClusterRequest {};
+        let cluster = self.call("read the feature level", request, async |mut c, q| {
+            c.get_cluster(q).await
+        });
+        Ok(cluster.await?.feature_level)
     }
 
     pub(crate) async fn volume(&self, volume_id: &[u8]) -> Result<pb::Volume> {
@@ -128,7 +163,7 @@ pub(crate) async fn wait_open(io: &BlockIo, name: &str) -> Result<u64> {
     })
 }
 
-fn call_failure(operation: &str, error: &CallError) -> Failure {
+pub(crate) fn call_failure(operation: &str, error: &CallError) -> Failure {
     let failure = |kind| Failure::new(kind, format!("cannot {operation}: {error}"));
     let CallError::Rejected(status) = error else {
         return failure(Kind::Unavailable).hint("a quorum of metadata members must be running");

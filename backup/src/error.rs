@@ -126,10 +126,24 @@ impl BackupError {
         if matches!(source, object_store::Error::NotFound { .. }) {
             return Self::Missing(name.to_string());
         }
+        // The library exposes S3's error code only as text.
+        let source = match source.to_string().contains("InvalidObjectState") {
+            true => object_store::Error::Generic {
+                store: "S3",
+                source: Box::new(Archived),
+            },
+            false => source,
+        };
         Self::Storage {
             name: name.to_string(),
             source,
         }
+    }
+
+    /// Whether the object is intact, but in a storage class that cannot be read (B12).
+    pub(crate) fn is_archived(&self) -> bool {
+        matches!(self, Self::Storage { source: object_store::Error::Generic { source, .. }, .. }
+            if source.is::<Archived>())
     }
 
     /// Of an object.
@@ -145,9 +159,16 @@ impl BackupError {
         matches!(
             self,
             Self::Damaged { .. } | Self::Missing(_) | Self::TooNew { .. }
-        )
+        ) || self.is_archived()
     }
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the object is in an archive storage class; restore it in the bucket, and remove the lifecycle \
+     rule"
+)]
+struct Archived;
 
 /// How an object is damaged.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]

@@ -27,6 +27,7 @@ pub mod head;
 pub mod image;
 mod job;
 mod location;
+mod lock;
 pub mod mirror;
 pub mod nbd;
 pub mod overwrite;
@@ -36,6 +37,8 @@ pub mod restore;
 pub mod restore_in_place;
 pub mod retention;
 mod segmented;
+#[doc(hidden)]
+pub mod unstable;
 pub mod verify;
 pub mod worker;
 

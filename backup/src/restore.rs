@@ -3,28 +3,32 @@
 //! Invariants:
 //! - The metadata cluster blocks all other use of the volume from its creation until it is written,
 //!   flushed and closed, even if this process dies.
-//! - Repeating a restore takes over the unfinished volume. That can hold only data of the same
-//!   backup, which is written again.
+//! - Repeating a restore takes over the unfinished volume once its owner is gone, and writes all of
+//!   it again.
 //! - Label-based schedules select the new volume as they did the original.
 //! - A failed or cancelled restore deletes its volume, unless another process has taken it over.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use ashlar_platform::random::request_id;
-use ashlar_proto::ids::{ClientId, SnapshotId, VolumeId};
+use ashlar_platform::unstable::ProcessMutant;
+use ashlar_proto::ids::{ClientId, SnapshotId};
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::backup_order;
 use ashlar_proto::unstable::settings::{self, RESTORED_FROM};
 use nbd_client::block_io::{BlockHost, BlockIo};
-use nbd_client::client::{Ended, Endpoint, OpenSpec};
+use nbd_client::client::Ended;
 
 use crate::cluster::{Cluster, wait_open};
 use crate::failure::{Failure, FailureKind as Kind, Result};
+use crate::lock::{Claim, Lock};
 use crate::mirror::apply::zero;
+use crate::repository::now_unix_ms;
 use crate::repository::reader::{self, Contents};
 use crate::{BackupError, Manifest, Progress, Repository, Silent};
 
 const UNFINISHED: &str =
-    "the volume is unusable until the same command completes; `ashlar volume delete` removes it";
+    "the volume is unusable: repeat the command, or see `ashlar volume explain` for its deletion";
 
 const SELECT_BY_ID: &str = "run `ashlar backup list`, and select a backup by its id";
 
@@ -54,8 +58,8 @@ pub struct NewVolume {
 /// Finds the backup with the newest data of a volume, which is given by name or id.
 ///
 /// # Errors
-/// If there is none, or the answer is in doubt: several volumes had the name, or an unreadable
-/// backup could be newer.
+/// If there is none, or the answer is in doubt: several volumes had the name, an unreadable
+/// backup could be newer, or only a wrong clock could decide (B11).
 pub async fn latest(repository: &Repository, volume: &str) -> Result<Manifest> {
     let (mut backups, unreadable) = repository.backups().await?;
     if let Some(error) = unreadable.first() {
@@ -72,10 +76,22 @@ pub async fn latest(repository: &Repository, volume: &str) -> Result<Manifest> {
         let message = format!("several volumes were named {volume:?}: {ids}");
         return Err(Failure::new(Kind::Usage, message).hint("select the volume by its id"));
     }
-    let newest = backups
-        .into_iter()
-        .max_by_key(|m| m.origin.snapshot_unix_ms);
-    newest.ok_or_else(|| {
+    let mut points = Vec::from_iter(backups.iter().map(Manifest::point));
+    if ProcessMutant::LatestByClock.is_active() {
+        points
+            .iter_mut()
+            .for_each(|p| (p.number, p.base) = (None, None));
+    }
+    let newest = backup_order::latest(&points, now_unix_ms()).map_err(|candidates| {
+        let ids = Vec::from_iter(candidates.iter().map(|at| points[*at].id.to_string()));
+        let message = format!(
+            "cannot determine the latest backup of {volume:?}, because a clock was wrong; it is one \
+             of {}",
+            ids.join(", ")
+        );
+        Failure::new(Kind::Conflict, message).hint(SELECT_BY_ID)
+    })?;
+    newest.map(|at| backups.swap_remove(at)).ok_or_else(|| {
         let message = format!("the repository has no backup of volume {volume:?}");
         Failure::new(Kind::NotFound, message).hint(SELECT_BY_ID)
     })
@@ -130,13 +146,16 @@ pub(crate) async fn fill(
     // First, so that a client that cannot start leaves no volume behind.
     let host = cluster.block_host(client)?;
     let volume = create.await?;
-    match write_volume(host, &volume, write, cancel).await {
+    let lock = Lock::acquire(cluster, client, &volume, &SnapshotId::NIL.0, Claim::Fill).await;
+    let lock =
+        lock.map_err(|error| error.context(&format!("cannot fill volume {}", volume.name)))?;
+    match write_volume(host, &lock, write, cancel).await {
         (Ok(()), Ended::Closed { epoch }) => {
-            let finished = finish(&volume, client, epoch, cluster).await;
+            let finished = lock.end(epoch).await;
             finished.map_err(|error| error.hint(unfinished))
         }
         (Err(error), Ended::Closed { epoch }) => {
-            let message = match delete(&volume, epoch, cluster).await {
+            let message = match lock.discard(epoch).await {
                 Ok(()) => format!("{error}; the new volume was deleted"),
                 Err(e) => format!("{error}; the new volume is incomplete and must be deleted: {e}"),
             };
@@ -153,27 +172,14 @@ pub(crate) async fn fill(
     }
 }
 
-/// Begins to open a volume that is being restored or reverted.
-pub(crate) async fn open_locked(host: BlockHost, volume: &pb::Volume) -> BlockIo {
-    let id = VolumeId::from_slice(&volume.volume_id).unwrap_or_default();
-    let spec = OpenSpec {
-        // An earlier attempt that is still attached is fenced.
-        force: true,
-        revert: true,
-        first_open: !volume.opened_once,
-        ..OpenSpec::new(id, volume.name.clone(), Endpoint::Given)
-    };
-    host.open(spec).await
-}
-
 /// Opens, writes and closes a volume in the restoring state.
 async fn write_volume(
     host: BlockHost,
-    volume: &pb::Volume,
+    lock: &Lock<'_>,
     write: impl AsyncFnOnce(&BlockIo) -> Result<()>,
     cancel: impl Future<Output = ()>,
 ) -> (Result<()>, Ended) {
-    let target = open_locked(host, volume).await;
+    let (volume, target) = (&lock.volume, lock.open(host).await);
     let writing = async {
         wait_open(&target, &volume.name).await?;
         let overwrite = async {
@@ -208,16 +214,12 @@ pub(crate) async fn restore_into(
     let client = ClientId::generate();
     let write =
         async |target: &BlockIo| Ok(reader::restore(repository, manifest, target, &Silent).await?);
-    let (written, ended) = write_volume(
-        cluster.block_host(client)?,
-        volume,
-        write,
-        std::future::pending(),
-    )
-    .await;
+    let host = cluster.block_host(client)?;
+    let lock = Lock::acquire(cluster, client, volume, &SnapshotId::NIL.0, Claim::Fill).await?;
+    let (written, ended) = write_volume(host, &lock, write, std::future::pending()).await;
     written?;
     match ended {
-        Ended::Closed { epoch } => finish(volume, client, epoch, cluster).await.map(drop),
+        Ended::Closed { epoch } => lock.end(epoch).await.map(drop),
         ended => Err(Failure::new(
             Kind::Other,
             format!("cannot close the volume: {ended}"),
@@ -228,46 +230,6 @@ pub(crate) async fn restore_into(
 fn is_restoring(volume: &pb::Volume) -> bool {
     let reverting = volume.reverting.as_ref();
     reverting.is_some_and(|to| to.snapshot_id == SnapshotId::NIL.0)
-}
-
-/// Releases the volume for use. Fails if it was opened since the close in `epoch`.
-pub(crate) async fn finish(
-    volume: &pb::Volume,
-    client: ClientId,
-    epoch: u64,
-    cluster: &Cluster,
-) -> Result<pb::Volume> {
-    let source = volume.reverting.as_ref().map(|to| to.snapshot_id.clone());
-    let request = pb::EndRevertRequest {
-        request_id: request_id(),
-        volume_id: volume.volume_id.clone(),
-        snapshot_id: source.unwrap_or_else(|| SnapshotId::NIL.to_vec()),
-        client_id: client.to_vec(),
-        epoch,
-    };
-    let ended = cluster.call("unlock the volume", request, async |mut c, q| {
-        c.end_revert(q).await
-    });
-    ended.await
-}
-
-/// Deletes a volume that was closed in `epoch`, unless another process took it over since.
-async fn delete(volume: &pb::Volume, epoch: u64, cluster: &Cluster) -> Result<()> {
-    let now = cluster.volume(&volume.volume_id).await?;
-    if now.epoch != epoch || !is_restoring(&now) {
-        return Err(Failure::new(
-            Kind::Conflict,
-            "another process is restoring it",
-        ));
-    }
-    let request = pb::DeleteVolumeRequest {
-        request_id: request_id(),
-        volume_id: volume.volume_id.clone(),
-    };
-    let deleted = cluster.call("delete the volume", request, async |mut c, q| {
-        c.delete_volume(q).await
-    });
-    deleted.await.map(drop)
 }
 
 /// Creates `new` in the restoring state, with the size, pool and labels resolved by the caller.
@@ -337,6 +299,7 @@ pub(crate) fn labels(
         .map_err(|error| Failure::new(Kind::Usage, format!("cannot create the volume: {error}")))?;
     let mut labels: HashMap<_, _> = old.clone().into_iter().collect();
     labels.retain(|name, _| !CLAIM_LABELS.contains(&name.as_str()));
+    labels.remove(backup_order::NUMBER_LABEL);
     labels.extend(wanted.iter().cloned());
     Ok(labels)
 }

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_proto::unstable::backup_order::Point;
 use uuid::Uuid;
 
 use crate::repository::writer;
@@ -78,23 +79,29 @@ fn expired<'a>(
     expired
 }
 
-/// For each backup, its base, the base of that, and so on, as far as they are known.
-struct History(BTreeMap<Uuid, BTreeSet<Uuid>>);
+/// For each backup, its base, the base of that, and so on, as far as they are known; and
+/// its place in the order.
+struct History(BTreeMap<Uuid, BTreeSet<Uuid>>, BTreeMap<Uuid, Point>);
 
 impl History {
     fn new<'a>(backups: impl Iterator<Item = &'a Manifest>) -> Self {
-        let bases: BTreeMap<_, _> = backups.map(|m| (m.backup_id, m.base)).collect();
+        let points: BTreeMap<_, _> = backups.map(|m| (m.backup_id, m.point())).collect();
+        let bases: BTreeMap<_, _> = points.values().map(|p| (p.id, p.base)).collect();
         let ancestors = |id: &Uuid| {
             let chain = std::iter::successors(bases[id], |base| *bases.get(base)?);
             // Manifests are input, and could form a cycle.
             (*id, chain.take(bases.len()).collect())
         };
-        Self(bases.keys().map(ancestors).collect())
+        Self(bases.keys().map(ancestors).collect(), points)
     }
 
-    /// An incremental backup is newer than its ancestors. Otherwise the worker's clock and the
-    /// cluster's must agree.
+    /// Snapshot numbers decide, and then bases (B11). Otherwise the worker's clock and the cluster's
+    /// must agree.
     fn is_newer(&self, a: &Manifest, b: &Manifest) -> bool {
+        let point = |m: &Manifest| &self.1[&m.backup_id];
+        if let Some(order) = point(a).by_number(point(b)).filter(|order| order.is_ne()) {
+            return order.is_gt();
+        }
         let descends = |a: &Manifest, b: &Manifest| self.0[&a.backup_id].contains(&b.backup_id);
         let by_clocks = (a.finished_unix_ms, a.backup_id) > (b.finished_unix_ms, b.backup_id)
             && a.origin.snapshot_unix_ms >= b.origin.snapshot_unix_ms;
@@ -151,6 +158,16 @@ mod tests {
         // The clock was ahead when the third was made, and was set right.
         let all = [made(1, 10), made(4, 25), made(3, 30)];
         assert_eq!(ids(expired(&all, &all[1], "nightly", 1)), [1]);
+    }
+
+    #[test]
+    fn snapshot_numbers_order_full_backups_whatever_the_clocks_say() {
+        let mut all = [made(1, 900), made(2, 10), made(3, 20)];
+        for (number, backup) in all.iter_mut().enumerate() {
+            let label = ashlar_proto::unstable::backup_order::NUMBER_LABEL.to_owned();
+            (backup.origin.labels).insert(label, format!("{}:{number}:0", Uuid::nil()));
+        }
+        assert_eq!(expired(&all, &all[2], "nightly", 2), [&all[0]]);
     }
 
     #[test]

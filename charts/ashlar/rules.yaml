@@ -261,6 +261,28 @@ groups:
             Nodes or clients cannot reach disks that are online
           description: >-
             `ashlar cluster status` names both sides. Check the firewalls, routes, MTU and certificates between them.
+      - alert: AshlarVolumeLocked
+        expr: >-
+          max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarVolumeLocked"}) > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarVolumeLocked.md"
+          summary: >-
+            Volumes are locked by an interrupted revert, restore or import
+          description: >-
+            The cluster could not roll them back. `ashlar volume explain VOLUME` says why.
+      - alert: AshlarDiskNotServed
+        expr: >-
+          max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarDiskNotServed"}) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarDiskNotServed.md"
+          summary: >-
+            Storage daemons do not serve some of their disks
+          description: >-
+            `ashlar status` gives the reason for each disk.
       - alert: AshlarUnknownReplicas
         expr: >-
           max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarUnknownReplicas"}) > 0

@@ -2,6 +2,7 @@
 
 mod error;
 pub mod size;
+mod time;
 #[doc(hidden)]
 pub mod unstable;
 

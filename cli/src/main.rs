@@ -18,6 +18,7 @@ mod kubectl;
 mod output;
 mod progress;
 mod quorum;
+mod signals;
 mod volume_state;
 
 use std::io::IsTerminal as _;
@@ -82,5 +83,7 @@ fn start_log(level: &str) {
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal())
         .without_time()
+        // Its report of a closed terminal would panic, in the middle of a rollback.
+        .log_internal_errors(false)
         .try_init();
 }

@@ -148,14 +148,15 @@ fn parts(first: Redundancy, now: Redundancy, running: f64) -> (u64, u64) {
 /// Waits until every replica of the volume is in sync; shows how far those are that were not.
 pub async fn wait_in_sync(
     metadata: &mut Metadata,
-    name: &str,
+    volume: &pb::Volume,
     wait: WaitArgs,
 ) -> Result<pb::Volume> {
+    let (name, id) = (&volume.name, crate::output::id_text(&volume.volume_id));
     let deadline = Instant::now() + Duration::from_secs(wait.wait_timeout);
     let bar = bar(name, STEPS);
     let (mut first, mut changes) = (None, None);
     loop {
-        let volume = metadata.volume(name).await?;
+        let volume = metadata.volume(&id).await?;
         let now = redundancy(&volume);
         let is_first = first.is_none();
         let first = *first.get_or_insert(now);

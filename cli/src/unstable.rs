@@ -4,3 +4,8 @@
 pub mod error {
     pub use crate::error::*;
 }
+
+/// The parser of points in time.
+pub mod time {
+    pub use crate::time::*;
+}

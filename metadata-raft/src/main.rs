@@ -78,10 +78,10 @@ struct Arguments {
     local_after: u64,
     /// Deregister a node without disks, attachments or publications after it has been offline for
     /// this long. 0: only by `ashlar node remove`.
-    #[arg(long, value_name = "DURATION", default_value_t = 24 * 3600, value_parser = duration::seconds)]
+    #[arg(long, value_name = "DURATION", default_value_t = 24 * 3600, value_parser = ashlar_platform::unstable::period::<0, 400>)]
     forget_after: u64,
     /// Scrub (read and compare all data of) each volume at this interval. 0: only on request.
-    #[arg(long, value_name = "DURATION", default_value_t = 7 * 24 * 3600, value_parser = duration::seconds)]
+    #[arg(long, value_name = "DURATION", default_value_t = 7 * 24 * 3600, value_parser = ashlar_platform::unstable::period::<0, 400>)]
     scrub_interval: u64,
     /// Lifetime of tickets for data connections. During a metadata outage, clients can connect to
     /// disks for most of this time. Use the same value on all members.
@@ -89,7 +89,7 @@ struct Arguments {
     ticket_lifetime: u64,
     /// Rotate the ticket signing key at this interval. 0: only by `ashlar cluster
     /// rotate-ticket-key`.
-    #[arg(long, value_name = "DURATION", default_value_t = 30 * 24 * 3600, value_parser = duration::seconds)]
+    #[arg(long, value_name = "DURATION", default_value_t = 30 * 24 * 3600, value_parser = ashlar_platform::unstable::period::<0, 400>)]
     ticket_key_rotation: u64,
     /// Start a replacement for a lost cluster, which waits for `ashlar metadata recover` or `ashlar
     /// metadata restore`. Set it on all members. It has no effect on a cluster in use.

@@ -23,3 +23,5 @@ pub mod nbd;
 pub mod node;
 pub mod revert;
 pub mod serve;
+#[doc(hidden)]
+pub mod unstable;

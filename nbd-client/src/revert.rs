@@ -103,6 +103,19 @@ impl Reverted {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Start {
+    Lock,
+    Locked,
+}
+
+pub(crate) async fn run_locked(
+    revert: &Revert,
+    host_config: HostConfig,
+) -> Result<Reverted, RevertError> {
+    revert.run_from(Start::Locked, host_config, |_| {}).await
+}
+
 fn refused(status: Status) -> RevertError {
     RevertError::Metadata(Box::new(status))
 }
@@ -117,6 +130,15 @@ impl Revert {
         host_config: HostConfig,
         progress: impl Fn(Reverted),
     ) -> Result<Reverted, RevertError> {
+        self.run_from(Start::Lock, host_config, progress).await
+    }
+
+    async fn run_from(
+        &self,
+        start: Start,
+        host_config: HostConfig,
+        progress: impl Fn(Reverted),
+    ) -> Result<Reverted, RevertError> {
         let lists = BlockLists::new(&host_config.metadata, host_config.tls.clone())?;
         let client = host_config.client;
         // A host serves a volume once: the snapshot has another one.
@@ -125,7 +147,7 @@ impl Revert {
             ..host_config.clone()
         })?;
         let (host, threads) = Host::start(host_config)?;
-        let result = self.with_hosts(&host, &reader, client, &lists, progress);
+        let result = self.with_hosts(start, &host, &reader, client, &lists, progress);
         let result = result.await;
         for host in [&host, &reader] {
             host.shut_down().await;
@@ -137,13 +159,14 @@ impl Revert {
 
     async fn with_hosts(
         &self,
+        start: Start,
         host: &Host,
         reader: &Host,
         client: ClientId,
         lists: &BlockLists,
         progress: impl Fn(Reverted),
     ) -> Result<Reverted, RevertError> {
-        let again = self.begin(host).await?;
+        let again = start == Start::Locked || self.begin(host).await?;
         let volume = host
             .open(OpenSpec {
                 force: again,

@@ -28,6 +28,7 @@ pub mod mutants;
 #[cfg(feature = "observe")]
 pub mod observe;
 pub mod os;
+mod process_mutants;
 pub mod reactor;
 pub mod sim;
 pub mod sizing;

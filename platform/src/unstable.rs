@@ -1,7 +1,11 @@
 //! Items for the other crates of this workspace. They may change in any release.
 
 #[cfg(feature = "grpc")]
+pub use crate::grpc::cluster_id::{ClusterBinding, ClusterCheckLayer, MemberOf};
+#[cfg(feature = "grpc")]
 pub use crate::grpc::metadata_client::call_any_service;
+pub use crate::input::period::period;
+pub use crate::process_mutants::ProcessMutant;
 
 /// The feature level of the previous release. The upgrade test compares it with that release.
 pub const PREVIOUS_LEVEL: u32 = 8;

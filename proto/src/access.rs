@@ -249,6 +249,10 @@ pub const PROCEDURES: &[Procedure] = &[
     reads("ashlar.metadata.v1.Metadata/PollFreezes", USERS),
     reads("ashlar.metadata.v1.BackupKeyRecord/Merge", MEMBERS),
     changes("ashlar.control.v1.Upgrade/Finalize", ADMINS),
+    changes("ashlar.control.v1.Locks/AcquireLock", BACKUP_WORKERS),
+    reads("ashlar.control.v1.Locks/RenewLock", BACKUP_WORKERS),
+    changes("ashlar.control.v1.Locks/DiscardLocked", ADMINS),
+    reads("ashlar.control.v1.Disks/ReportUnserved", NODES),
     reads("ashlar.raft.v1.Raft/AppendEntries", MEMBERS),
     reads("ashlar.raft.v1.Raft/Vote", MEMBERS),
     reads("ashlar.raft.v1.Raft/TransferLeader", MEMBERS),
@@ -377,7 +381,8 @@ mod tests {
         };
         assert_eq!(
             changed_by(Role::Backup),
-            "OpenVolume CloseVolume ChangeReplicas EndRevert CreateSnapshots DeleteSnapshots"
+            "OpenVolume CloseVolume ChangeReplicas EndRevert CreateSnapshots DeleteSnapshots \
+             AcquireLock"
         );
         assert_eq!(
             changed_by(Role::Mirror),

@@ -110,7 +110,10 @@ pub enum DiskError {
         source: FormatError,
     },
     /// It belongs to another cluster.
-    #[error("{path}: belongs to cluster {theirs}, but this daemon belongs to {ours}")]
+    #[error(
+        "{path}: belongs to cluster {theirs}, but this daemon belongs to {ours}; to erase it, run \
+         `storage-daemon format --force {path}`"
+    )]
     OtherCluster {
         /// The disk.
         path: PathBuf,

@@ -32,7 +32,7 @@ from harness import (
 from playwright.sync_api import Page, expect
 
 REPOSITORY = f"file://{Path.cwd()}/repository"
-AUDITED = """BeginRevert CreateSchedule CreateSnapshots CreateVolume DeleteSchedule ModifyVolume PauseSchedule
+AUDITED = """AcquireLock CreateSchedule CreateSnapshots CreateVolume DeleteSchedule ModifyVolume PauseSchedule
 ResizeVolume RestoreVolume SetService StartScrubs UpdateSchedule"""
 CONTENTS = {name: os.urandom(1 << 20) for name in ("one", "two")}
 
@@ -116,7 +116,8 @@ def check_data(user: User) -> None:
     go(user.page, "volume/one")
     user.act("Snapshot one", {"name": "monday"}, "ashlar snapshot create one --name=monday")
     user.act("Snapshot one", {"name": MARKUP}, f"ashlar snapshot create one '--name={MARKUP}'", error="error:")
-    command = f"ashlar backup restore {backup} --yes --into=one --repository={REPOSITORY}"
+    one, monday = ashlar("volume", "show", "one")["id"], ashlar("snapshot", "show", "monday")["id"]
+    command = f"ashlar backup restore {backup} --yes --into={one} --repository={REPOSITORY}"
     user.act("Restore over it one", {"backup": backup, "repository": REPOSITORY}, command, confirm="one")
     assert contents("one") == CONTENTS["two"]
     user.act("Clone monday", {"name": "old"}, "ashlar volume create old --from-snapshot=monday")
@@ -124,7 +125,7 @@ def check_data(user: User) -> None:
     user.act("Clone one", {"name": "copy"}, "ashlar volume create copy --from-volume=one")
     assert contents("copy") == CONTENTS["two"]
     user.act("Clone one", {"name": "--help"}, "ashlar volume create --from-volume=one -- --help", error="error:")
-    user.act("Revert one monday", {}, "ashlar snapshot revert one monday --yes", confirm="one")
+    user.act("Revert one monday", {}, f"ashlar snapshot revert {one} {monday} --yes", confirm="one")
     assert contents("one") == CONTENTS["one"]
     user.act("Scrub one", {}, "ashlar scrub start one --wait")
 
@@ -145,7 +146,8 @@ def check_settings(user: User) -> None:
     user.act("Expand back", {"size": "8MiB"}, "ashlar volume resize back 8MiB")
     user.act("Expand back", {"size": "4MiB"}, "ashlar volume resize back 4MiB", error="error:")
     user.act("Limits back", {"write-iops": "500"}, "ashlar volume set back --write-iops=500")
-    user.act("Replicas back", {"replicas": "2"}, "ashlar volume set back --replicas=2", confirm="back")
+    back = ashlar("volume", "show", "back")["id"]
+    user.act("Replicas back", {"replicas": "2"}, f"ashlar volume set {back} --replicas=2", confirm="back")
     expect(user.page.locator(".disk")).to_have_count(2)
     volume = ashlar("volume", "show", "back")
     assert (volume["size_bytes"], volume["limits"]["write_iops"]) == (8 << 20, 500), volume

@@ -85,13 +85,24 @@ impl Backup<'_> {
     /// # Errors
     /// If the snapshots cannot be taken. Later failures are in the report.
     pub async fn run(&self, subject: Subject) -> Result<Report> {
+        self.run_part(subject, false).await
+    }
+
+    /// Like [`Self::run`]. With `lacks_volumes`, the backups record that their group is incomplete.
+    pub(crate) async fn run_part(&self, subject: Subject, lacks_volumes: bool) -> Result<Report> {
+        let mut failures = Vec::new();
         let (cluster, repository) = (self.cluster, self.repository);
         let owns_snapshots = matches!(subject, Subject::Volumes(_));
         let snapshots = match subject {
             Subject::Snapshot(snapshot) => vec![*snapshot],
             Subject::Volumes(volumes) => {
                 let id = repository.description().repository_id;
-                snapshots::take(cluster, &volumes, id, self.options.schedule.is_some()).await?
+                let group_size = volumes.len() + usize::from(lacks_volumes);
+                let is_scheduled = self.options.schedule.is_some();
+                let taken =
+                    snapshots::take(cluster, &volumes, group_size, id, is_scheduled).await?;
+                failures.extend(taken.left_out);
+                taken.snapshots
             }
         };
         // Fetch all views first, to detect a promotion while earlier volumes are being uploaded.
@@ -99,7 +110,7 @@ impl Backup<'_> {
         for snapshot in &snapshots {
             views.push(view(cluster, snapshot).await);
         }
-        let (mut created, mut failures) = (Vec::new(), Vec::new());
+        let mut created = Vec::new();
         for (snapshot, view) in snapshots.iter().zip(views) {
             let result = async { Box::pin(self.back_up(snapshot, view?)).await }.await;
             if owns_snapshots {

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use ashlar_proto::ids::SnapshotId;
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::backup_order::NUMBER_LABEL;
 use nbd_client::extents::ExtentsError;
 use uuid::Uuid;
 
@@ -44,6 +45,7 @@ pub(super) async fn plan(
     let (cluster, repository, options) = (backup.cluster, backup.repository, &backup.options);
     let is_auto = options.base == Base::Auto;
     let origin = origin(view.clone(), snapshot)?;
+    crate::packed::archive::mark_archived(repository, origin.volume_id).await?;
     let losses = repository.losses().await?;
     let mut backups = repository.backups_of(origin.volume_id).await?;
     // Backups from before a loss may lack objects, which must be uploaded again (B3).
@@ -104,14 +106,17 @@ fn origin(view: pb::SnapshotView, snapshot: &pb::Snapshot) -> Result<Origin> {
             )
         })
     };
-    let labels: BTreeMap<_, _> = volume.labels.into_iter().collect();
+    let mut labels: BTreeMap<_, _> = volume.labels.into_iter().collect();
+    let snapshot_id = id(&snapshot.snapshot_id, "snapshot")?;
+    let number = format!("{snapshot_id}:{}:{}", snapshot.number, volume.epoch >> 32);
+    labels.insert(NUMBER_LABEL.to_owned(), number);
     Ok(Origin {
         cluster_id: id(&view.cluster_id, "cluster")?,
         volume_id: id(&snapshot.volume_id, "volume")?,
         volume_name: snapshot.volume_name.clone(),
         pool: volume.pool,
         replicas: volume.replicas,
-        snapshot_id: id(&snapshot.snapshot_id, "snapshot")?,
+        snapshot_id,
         snapshot_name: snapshot.name.clone(),
         snapshot_unix_ms: snapshot.created_unix_ms,
         labels,

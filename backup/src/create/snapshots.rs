@@ -12,10 +12,11 @@ use std::time::Duration;
 use ashlar_platform::random::request_id;
 use ashlar_proto::access::BACKUP_SNAPSHOT_LABEL as LABEL;
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::unresponsive;
 use uuid::Uuid;
 
 use crate::Repository;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, call_failure};
 use crate::failure::{Failure, FailureKind as Kind, Result};
 
 /// Age at which a snapshot without a backup counts as abandoned.
@@ -25,25 +26,30 @@ const TRIES: u32 = 3;
 /// Pause between attempts.
 const TRY_PAUSE: Duration = Duration::from_secs(2);
 
-/// Takes a snapshot of each volume for a backup, all at one point in time.
+pub(super) struct Taken {
+    pub snapshots: Vec<pb::Snapshot>,
+    /// Why volumes of a scheduled run were left out (J14).
+    pub left_out: Option<Failure>,
+}
+
+/// Takes a snapshot of each volume for a backup, all at one point in time. `group_size` also counts
+/// the volumes that belong to the group but were left out before.
 pub(super) async fn take(
     cluster: &Cluster,
     volumes: &[Vec<u8>],
+    group_size: usize,
     repository: Uuid,
     is_scheduled: bool,
-) -> Result<Vec<pb::Snapshot>> {
+) -> Result<Taken> {
     let name = || format!("backup-{}", Uuid::now_v7());
-    let mut items = Vec::with_capacity(volumes.len());
-    for volume in volumes {
-        items.push(pb::CreateSnapshotItem {
-            name: format!("{}-of-{}", name(), volumes.len()),
-            volume_id: volume.clone(),
-            labels: [(LABEL.to_owned(), repository.to_string())].into(),
-        });
-    }
-    let request = pb::CreateSnapshotsRequest {
+    let items = volumes.iter().map(|volume| pb::CreateSnapshotItem {
+        name: format!("{}-of-{group_size}", name()),
+        volume_id: volume.clone(),
+        labels: [(LABEL.to_owned(), repository.to_string())].into(),
+    });
+    let mut request = pb::CreateSnapshotsRequest {
         request_id: request_id(),
-        items,
+        items: items.collect(),
         group_name: if volumes.len() > 1 {
             name()
         } else {
@@ -53,32 +59,48 @@ pub(super) async fn take(
         freeze_wait_seconds: 6,
     };
     let operation = "take the snapshots for a backup";
-    let mut tries_left = if is_scheduled { TRIES } else { 1 };
+    let (mut tries_left, mut left_out) = (if is_scheduled { TRIES } else { 1 }, None);
+    let began = std::time::Instant::now();
     loop {
-        let taken = cluster
-            .call(operation, request.clone(), async |mut c, q| {
-                c.create_snapshots(q).await
-            })
-            .await;
-        tries_left -= 1;
-        match taken {
-            Ok(taken) if taken.snapshots.len() == volumes.len() => return Ok(taken.snapshots),
-            Ok(_) => {
-                return Err(Failure::new(
-                    Kind::Other,
-                    "the leader's response lacks a snapshot: report this bug",
-                ));
-            }
-            Err(error) if error.kind == Kind::Conflict && tries_left > 0 => {
-                tracing::info!("{error}; retrying");
-                tokio::time::sleep(TRY_PAUSE).await;
-            }
-            Err(error) => {
-                return Err(Failure {
-                    hint: None,
-                    ..error
+        let sent = cluster.try_call(operation, request.clone(), async |mut c, q| {
+            c.create_snapshots(q).await
+        });
+        let error = match sent.await.map(|taken| taken.snapshots) {
+            Ok(snapshots) if snapshots.len() == request.items.len() => {
+                return Ok(Taken {
+                    snapshots,
+                    left_out,
                 });
             }
+            Ok(_) => {
+                let message = "the leader's response lacks a snapshot: report this bug";
+                return Err(Failure::new(Kind::Other, message));
+            }
+            Err(error) => error,
+        };
+        let failure = Failure {
+            hint: None,
+            ..call_failure(operation, &error)
+        };
+        let status = error.into();
+        if is_scheduled
+            && unresponsive::is_busy(&status)
+            && began.elapsed() < unresponsive::BUSY_WAIT
+        {
+            tokio::time::sleep(TRY_PAUSE / 4).await;
+            continue;
+        }
+        let silent = unresponsive::of(&status);
+        tries_left -= 1;
+        let may_shrink = is_scheduled && left_out.is_none();
+        if failure.kind == Kind::Conflict && tries_left > 0 {
+            tracing::info!("{failure}; retrying");
+            tokio::time::sleep(TRY_PAUSE).await;
+        } else if may_shrink && (1..request.items.len()).contains(&silent.len()) {
+            (request.items).retain(|item| silent.iter().all(|id| item.volume_id != id.0));
+            (tries_left, left_out) = (TRIES, Some(failure));
+        } else {
+            return Err(failure);
         }
     }
 }

@@ -24,11 +24,11 @@ pub(super) enum Decompressor {
 }
 
 impl Decompressor {
-    /// `format` names the input in errors.
-    pub fn start(self, format: &'static str, input: Stream) -> Result<Stream> {
+    /// `format` names the input in errors. `is_verified`: a checksum covers the input.
+    pub fn start(self, format: &'static str, input: Stream, is_verified: bool) -> Result<Stream> {
         let failed = |error: io::Error| failure(&format!("decompress the {format} image"), &error);
         let inner: Box<dyn Read + Send> = match self {
-            Self::Gzip => Box::new(flate2::read::MultiGzDecoder::new(input)),
+            Self::Gzip => Box::new(super::gzip::Members::new(input, is_verified)),
             Self::Zstd => {
                 let mut decoder = zstd::Decoder::new(input).map_err(failed)?;
                 decoder

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use ashlar_platform::input::url::redact;
 use bytes::Bytes;
-use reqwest::header::TRANSFER_ENCODING;
+use reqwest::header::{CONTENT_TYPE, TRANSFER_ENCODING};
 use reqwest::{Client, StatusCode, Version};
 
 use super::stream::Stream;
@@ -23,6 +23,8 @@ pub(super) struct Download {
     pub length: Option<u64>,
     /// Whether a broken connection differs from the end of the body (RFC 9112, section 6.3).
     pub is_delimited: bool,
+    /// The server declares a web page or a JSON document.
+    pub is_document: bool,
 }
 
 pub(super) fn is_url(location: &str) -> bool {
@@ -61,6 +63,9 @@ pub(super) async fn start(url: &str) -> Result<Download> {
     let is_delimited = length.is_some()
         || response.version() >= Version::HTTP_2
         || coding.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"chunked"));
+    let kind = response.headers().get(CONTENT_TYPE);
+    let kind = kind.and_then(|kind| kind.to_str().ok()).unwrap_or_default();
+    let is_document = kind.starts_with("text/html") || kind.starts_with("application/json");
     let (sender, body) = Stream::channel();
     tokio::spawn(async move {
         let last = loop {
@@ -84,6 +89,7 @@ pub(super) async fn start(url: &str) -> Result<Download> {
         body,
         length,
         is_delimited,
+        is_document,
     })
 }
 

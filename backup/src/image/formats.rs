@@ -35,7 +35,7 @@ const fn archive(name: &'static str) -> Format {
     Format { name, handling }
 }
 
-/// Offsets and magic numbers. A fixed VHD is a raw image with a footer, and is imported as such.
+/// Offsets and magic numbers. A fixed VHD has none at its start (`vhd`).
 const SIGNATURES: &[(usize, &[u8], Format)] = &[
     (0, b"QFI\xfb\0\0\0\x01", disk("qcow", "qcow")),
     (0, b"QFI\xfb", disk("qcow2", "qcow2")),
@@ -89,10 +89,30 @@ pub(super) fn detect(start: &[u8]) -> Option<Format> {
         .any(|line| line.trim_start().starts_with("createType"));
     found
         .map(|(.., format)| *format)
+        .or(is_markup(start).then_some(archive("HTML or XML")))
         .or(is_descriptor.then_some(disk("VMDK", "vmdk")))
+        .or(is_short_text(start).then_some(archive("text")))
         .or(is_skippable_frame(start).then_some(compressed("zstd", Zstd)))
         .or(is_lzma(start).then_some(compressed("LZMA", Program("xz"))))
         .or(is_zlib(start).then_some(archive("zlib")))
+}
+
+/// The start of a text file, without white space and byte order mark. `None` for other data.
+pub(super) fn text_of(start: &[u8]) -> Option<Vec<u8>> {
+    let text = ashlar_platform::input::file::to_utf8(&start[..start.len().min(512)]);
+    let is_text = |byte: &u8| !byte.is_ascii_control() || byte.is_ascii_whitespace();
+    (text.iter().all(is_text)).then(|| text.trim_ascii_start().to_vec())
+}
+
+/// A web page, such as a sign-in form where an image was expected.
+fn is_markup(start: &[u8]) -> bool {
+    let starts_tag = |next: u8| next.is_ascii_alphabetic() || b"!?".contains(&next);
+    text_of(start).is_some_and(|text| matches!(text[..], [b'<', next, ..] if starts_tag(next)))
+}
+
+/// A whole source of text, such as an error message or a Git LFS pointer.
+fn is_short_text(start: &[u8]) -> bool {
+    start.len() < BLOCK_BYTES as usize && text_of(start).is_some_and(|text| !text.is_empty())
 }
 
 /// `pzstd` starts with one (RFC 8878, section 3.1.2).
@@ -140,6 +160,9 @@ impl Format {
             Some(_) => {
                 "import the file where qemu-img and qemu-nbd are installed, or add --raw to copy it as it is"
             }
+            None if self.name.contains("HTML") || self.name == "text" => {
+                "check the URL, which may need a sign-in, or add --raw to copy it as it is"
+            }
             None => "unpack it and import the disk image, or add --raw to copy it as it is",
         };
         Failure::new(
@@ -157,8 +180,9 @@ impl Image {
             return Ok(None);
         }
         let start = self.read(0, BLOCK_BYTES as u32).await;
+        let start = start.map_err(|error| failure("read the image", &error))?;
         Ok(detect(
-            &start.map_err(|error| failure("read the image", &error))?,
+            &start[..start.len().min(self.size_bytes() as usize)],
         ))
     }
 
@@ -170,5 +194,30 @@ impl Image {
         self.format()
             .await?
             .map_or(Ok(()), |format| Err(format.refusal()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_web_page_is_no_raw_image_however_it_starts() {
+        let utf16 = "\u{feff}<html>".encode_utf16().flat_map(u16::to_le_bytes);
+        let utf16 = Vec::from_iter(utf16);
+        let pages = [
+            "\n<!DOCTYPE html>",
+            "\u{feff}<html>",
+            "<!-- x -->",
+            "<HTML>",
+            "version https://git-lfs.github.com/spec/v1\n",
+        ];
+        for page in pages.map(str::as_bytes).into_iter().chain([&utf16[..]]) {
+            assert_eq!(
+                detect(page).map(|format| format.handling),
+                Some(Handling::Refuse)
+            );
+        }
+        assert_eq!(detect(b"<a\0\x01\x02"), None);
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::lock::IMPORT_LABEL;
 use nbd_client::block_io::BlockIo;
 use uuid::Uuid;
 
@@ -16,8 +17,6 @@ use crate::repository::segments::SegmentSet;
 use crate::restore::{NewVolume, create_restoring, fill, labels};
 use crate::{Cluster, Progress};
 
-/// Its value is unique, so that no import continues in the volume of another.
-const LABEL: &str = "ashlar.io/import";
 const UNFINISHED: &str =
     "delete the incomplete volume with `ashlar volume delete`, and import again";
 
@@ -104,7 +103,7 @@ fn volume_size(new: &NewVolume, needed: u64) -> Result<u64> {
 
 async fn create(cluster: &Cluster, new: &NewVolume, size_bytes: u64) -> Result<pb::Volume> {
     let mut labels = labels(&BTreeMap::new(), &new.labels)?;
-    labels.insert(LABEL.to_owned(), Uuid::now_v7().to_string());
+    labels.insert(IMPORT_LABEL.to_owned(), Uuid::now_v7().to_string());
     let pool = new.pool.clone().unwrap_or_default();
     create_restoring(cluster, new, size_bytes, pool, labels).await
 }

@@ -7,17 +7,19 @@
 //! - An export reads a snapshot, so it shows one point in time.
 //! - Holes are not read, and zeros are written only over old data.
 
-mod checksum;
+pub(crate) mod checksum;
 mod decompress;
 mod download;
 mod export;
 mod formats;
+mod gzip;
 mod import;
 mod qemu;
 mod raw;
 mod source;
 mod stream;
 mod truncation;
+mod vhd;
 
 use std::io;
 

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
 use super::formats::Format;
-use super::{Image, failure, truncation};
+use super::{Image, failure, truncation, vhd};
 use crate::failure::{Failure, FailureKind as Kind, Result};
 use crate::nbd::NbdClient;
 use crate::repository::writer::Source as _;
@@ -59,9 +59,15 @@ impl VirtualDisk {
 
     /// `hint` is for an image that needs `follow`.
     async fn open_with(location: &str, follow: bool, hint: &'static str) -> Result<Self> {
-        let image = Image::open(location, false).await?;
+        let mut image = Image::open(location, false).await?;
         let Some(format) = image.format().await? else {
             if Path::new(location).is_file() {
+                let data_bytes = image.size_bytes().saturating_sub(vhd::FOOTER_BYTES as u64);
+                let end = image.read(data_bytes, vhd::FOOTER_BYTES as u32).await;
+                let end = end.map_err(|error| failure("read the image", &error))?;
+                if vhd::ends_fixed(&end, data_bytes) {
+                    image.shorten(data_bytes);
+                }
                 let start = image.read(0, truncation::START_BYTES as u32).await;
                 let start = start.map_err(|error| failure("read the image", &error))?;
                 check_partitions(&start, image.size_bytes())?;
@@ -94,7 +100,15 @@ impl VirtualDisk {
                 .hint("merge it with its parent first"));
         }
         check_files(&path, driver, follow).await.map_err(failed)?;
-        serve(&path, driver, follow).await.map_err(failed)
+        let mut options =
+            json!({ "driver": driver, "file": { "filename": path.to_string_lossy() } });
+        if !follow {
+            options["backing"] = Value::Null;
+        }
+        if driver == "vpc" && !vhd::is_sized_by_geometry(&header) {
+            options["force_size_calc"] = "current_size".into();
+        }
+        serve(&options).await.map_err(failed)
     }
 
     /// Its raw contents.
@@ -128,6 +142,10 @@ async fn check_files(path: &Path, driver: &str, follow: bool) -> io::Result<()> 
                 truncation::check(&top, driver, data_file)?;
             } else if path.exists() {
                 truncation::check(&path, driver, data_file).map_err(truncation::in_file(&path))?;
+                if driver == "vpc" {
+                    let shown_bytes = layer["virtual-size"].as_u64().unwrap_or_default();
+                    vhd::check_size(&path, shown_bytes).map_err(truncation::in_file(&path))?;
+                }
             } else {
                 tracing::warn!("cannot check a remote backing file for truncation");
             }
@@ -175,14 +193,10 @@ async fn inspect(path: &Path, driver: &str, options: &[&str]) -> io::Result<Valu
     Ok(serde_json::from_slice(&output.stdout)?)
 }
 
-async fn serve(path: &Path, driver: &str, follow: bool) -> io::Result<VirtualDisk> {
+async fn serve(options: &Value) -> io::Result<VirtualDisk> {
     let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
     let directory = tempfile::Builder::new().permissions(private).tempdir()?;
     let socket = directory.path().join("nbd");
-    let mut options = json!({ "driver": driver, "file": { "filename": path.to_string_lossy() } });
-    if !follow {
-        options["backing"] = Value::Null;
-    }
     let mut server = command("qemu-nbd")
         .args(["--read-only", "--socket"])
         .arg(&socket)

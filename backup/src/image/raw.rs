@@ -90,6 +90,11 @@ impl Image {
         self.size_bytes
     }
 
+    /// Hides the bytes from `size_bytes` on.
+    pub(super) fn shorten(&mut self, size_bytes: u64) {
+        self.size_bytes = self.size_bytes.min(size_bytes);
+    }
+
     /// Zeroes the first bytes without writing them. Returns `false` if the image does not support that.
     pub(super) async fn punch_hole(&self, length: u64) -> bool {
         let (Backend::File(file) | Backend::Device(file)) = &self.backend else {
@@ -104,7 +109,11 @@ impl Image {
     /// The segments within the first `size_bytes` that may hold data.
     pub(super) async fn data(&self, size_bytes: u64) -> Result<SegmentSet> {
         let mut set = SegmentSet::none(geometry(size_bytes));
-        let mut add = |offset, length| set.add(offset, length);
+        let mut add = |offset: u64, length: u64| {
+            if offset < self.size_bytes {
+                set.add(offset, length.min(self.size_bytes - offset));
+            }
+        };
         let listed = match &self.backend {
             Backend::File(file) => data_ranges(file, add),
             Backend::Nbd(client) => client.allocated(add).await,

@@ -10,8 +10,9 @@ use std::io::{self, IsTerminal as _, Read};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::FileTypeExt as _;
 
-use super::formats::{Handling, detect};
+use super::formats::{Handling, detect, text_of};
 use super::stream::Stream;
+use super::vhd::{FOOTER_BYTES, WithoutFooter};
 use super::{Checksum, Image, VirtualDisk, download, failure};
 use crate::Progress;
 use crate::failure::{Failure, FailureKind as Kind, Result};
@@ -52,7 +53,12 @@ impl ImportSource {
         let location = self.location.as_str();
         let (stream, length, is_delimited) = if download::is_url(location) {
             let download = download::start(location).await?;
-            let stream = self.guarded(download.body);
+            let mut stream = self.guarded(download.body);
+            if download.is_document && !self.raw && text_of(&stream.peek().await?).is_some() {
+                let message = "the server sent an HTML or JSON document, not an image";
+                return Err(Failure::new(Kind::Usage, message)
+                    .hint("check the URL, which may need a sign-in"));
+            }
             (stream, download.length, download.is_delimited)
         } else if location == "-" {
             if io::stdin().is_terminal() {
@@ -118,8 +124,13 @@ impl ImportSource {
         if let Some(outer) = format
             && let Handling::Decompress(decompressor) = outer.handling
         {
-            stream = decompressor.start(outer.name, stream)?;
+            stream = decompressor.start(outer.name, stream, self.checksum.is_some())?;
             (format, length, is_delimited) = (detect(&stream.peek().await?), None, true);
+        }
+        if format.is_none() && !self.raw {
+            stream = Stream::of_reader(WithoutFooter::new(stream));
+            // Only the end shows whether it is a fixed VHD, whose volume must not be larger.
+            length = length.filter(|length| length % (1 << 20) != FOOTER_BYTES as u64);
         }
         match format {
             _ if stream.peek().await?.is_empty() => {

@@ -7,13 +7,13 @@
 //!   zeros, so a rollback after a failed write only overwrites, which needs no space.
 //! - Nothing is written unless that snapshot holds every write from before the lock.
 
+pub(crate) mod abandoned;
 mod difference;
 mod space;
 mod undo;
 
 use std::pin::pin;
 
-use ashlar_platform::os::random::request_id;
 use ashlar_proto::ids::{ClientId, SnapshotId};
 use ashlar_proto::rpc::metadata as pb;
 use nbd_client::block_io::BlockIo;
@@ -22,12 +22,16 @@ use nbd_client::client::Ended;
 use self::difference::Difference;
 use crate::cluster::{Cluster, wait_open};
 use crate::failure::{Failure, FailureKind as Kind, Result};
+use crate::lock::{Claim, Lock};
 use crate::repository::reader::Contents;
-use crate::restore::{finish, open_locked};
 use crate::{Progress, create};
 
-const LOCKED: &str = "the volume stays locked: repeat the command, or see `ashlar volume explain` \
-                      for the snapshot that undoes it";
+const LOCKED: &str =
+    "the volume stays locked: repeat the command, or see `ashlar volume explain` for its rollback";
+const UNLOCKED: &str =
+    "the cluster or another process has unlocked the volume; `ashlar events` says which";
+/// Attempts to lock a volume whose epoch a maintenance attachment keeps raising.
+const LOCK_ATTEMPTS: u32 = 5;
 /// Labels that tell a node how to read a volume.
 const FORMAT_LABELS: [&str; 3] = [
     "csi.ashlar.io/encryption",
@@ -42,9 +46,8 @@ enum Source<'a> {
 }
 
 /// A locked volume, and this process's attachment to it.
-struct Locked {
-    volume: pb::Volume,
-    client: ClientId,
+struct Locked<'a> {
+    lock: Lock<'a>,
     target: BlockIo,
 }
 
@@ -121,7 +124,13 @@ impl<'a> Overwrite<'a> {
     /// was rolled back or stays locked.
     pub async fn run(&self, cancel: impl Future<Output = ()>) -> Result<Overwritten> {
         let volume = self.cluster.volume(self.volume_id).await?;
-        let result = Box::pin(self.attempt(&volume, cancel)).await;
+        let mut result = Box::pin(self.attempt(&volume, cancel)).await;
+        if let Err(error) = &mut result
+            && error.hint == Some(LOCKED)
+            && (self.cluster.volume(self.volume_id).await).is_ok_and(|v| v.reverting.is_none())
+        {
+            error.hint = Some(UNLOCKED);
+        }
         result.map_err(|error| error.context(&format!("cannot overwrite volume {}", volume.name)))
     }
 
@@ -136,20 +145,17 @@ impl<'a> Overwrite<'a> {
         }
         let (cluster, mut cancel) = (self.cluster, pin!(cancel));
         if volume.reverting.is_some() {
-            let undo = undo::list(cluster, volume).await?.pop();
-            let done = self
-                .resume(undo.as_ref(), cancel)
-                .await
-                .map_err(|error| error.hint(LOCKED))?;
-            undo::release(cluster, undo.as_ref()).await;
-            return Ok(done);
+            return self.resume(volume, &mut 0, cancel).await;
         }
         check_unused(volume)?;
         space::check_online(cluster, volume).await?;
         let undo = undo::take(cluster, volume, &self.lock_id()).await?;
         let result = match or_cancel(Box::pin(self.rehearse(volume, &undo)), &mut cancel).await {
-            Ok((planned, seen)) => self.replace(&seen, &undo, &planned, cancel).await,
-            Err(error) => Err(noting(error, "nothing was changed")),
+            Ok((planned, seen)) => self.replace(seen, &undo, &planned, cancel).await,
+            Err(error) => {
+                let error = Box::pin(undo::explain(cluster, &undo, error)).await;
+                Err(noting(error, "nothing was changed"))
+            }
         };
         undo::release(cluster, Some(&undo)).await;
         result
@@ -186,59 +192,58 @@ impl<'a> Overwrite<'a> {
         let found = found?;
         let current = cluster.volume(self.volume_id).await?;
         space::check(cluster, &current, &found, undo, self.keeps_undo).await?;
-        let now = cluster.volume(self.volume_id).await?;
-        check_unused(&now)?;
+        Ok((found, self.confirm(first, undo).await?))
+    }
+
+    /// Returns the volume, if it is unused and still equals the snapshot as it did in `seen`.
+    async fn confirm(&self, seen: &pb::Volume, undo: &pb::Snapshot) -> Result<pb::Volume> {
+        let now = self.cluster.volume(self.volume_id).await?;
         if now.reverting.is_some() {
             return Err(Failure::new(
                 Kind::Conflict,
                 "another process is overwriting it",
             ));
         }
-        if now.epoch != first.epoch {
-            undo::check_current(cluster, undo).await?;
+        check_unused(&now)?;
+        // Every open takes an epoch.
+        if now.epoch != seen.epoch {
+            undo::check_current(self.cluster, undo).await?;
         }
-        Ok((found, now))
+        Ok(now)
     }
 
-    /// Locks the volume under `snapshot_id`, unless it already is.
-    async fn lock(&self, volume: &pb::Volume, snapshot_id: Vec<u8>) -> Result<pb::Volume> {
-        if volume
-            .reverting
-            .as_ref()
-            .is_some_and(|to| to.snapshot_id == snapshot_id)
-        {
-            return Ok(volume.clone());
+    /// Locks a volume that equaled the undo snapshot in `seen`, and keeps `seen` up to date (O3).
+    async fn begin(&self, seen: &mut pb::Volume, undo: &pb::Snapshot) -> Result<Locked<'a>> {
+        let mut attempts = 1;
+        loop {
+            let error = match self.open(seen, Claim::Begin(undo)).await {
+                Err(error) if error.kind == Kind::Conflict && attempts < LOCK_ATTEMPTS => error,
+                result => return result,
+            };
+            let now = self.confirm(seen, undo).await;
+            let now = now.map_err(|error| noting(error, "nothing was changed"))?;
+            if now.epoch == seen.epoch {
+                return Err(error);
+            }
+            (*seen, attempts) = (now, attempts + 1);
         }
-        let request = pb::BeginRevertRequest {
-            request_id: request_id(),
-            volume_id: volume.volume_id.clone(),
-            snapshot_id,
-        };
-        let begun = self
-            .cluster
-            .call("lock it", request, async |mut c, q| c.begin_revert(q).await);
-        begun.await
     }
 
-    /// Locks the volume under `snapshot_id`, and starts to open it.
-    async fn open(&self, volume: &pb::Volume, snapshot_id: Vec<u8>) -> Result<Locked> {
+    /// Locks the volume, and starts to open it.
+    async fn open(&self, volume: &pb::Volume, claim: Claim<'_>) -> Result<Locked<'a>> {
         let client = ClientId::generate();
         // First, so that a client that cannot start changes nothing.
         let host = self.cluster.block_host(client)?;
-        let volume = self.lock(volume, snapshot_id).await?;
-        let target = open_locked(host, &volume).await;
-        Ok(Locked {
-            volume,
-            client,
-            target,
-        })
+        let lock = Lock::acquire(self.cluster, client, volume, &self.lock_id(), claim).await?;
+        let target = lock.open(host).await;
+        Ok(Locked { lock, target })
     }
 
     /// Closes the volume, and unlocks it if `written` has succeeded.
-    async fn close(&self, locked: Locked, written: Result<u64>) -> Result<Overwritten> {
+    async fn close(&self, locked: Locked<'_>, written: Result<u64>) -> Result<Overwritten> {
         match (locked.target.close().await, written?) {
             (Ended::Closed { epoch }, bytes) => {
-                let volume = finish(&locked.volume, locked.client, epoch, self.cluster).await?;
+                let volume = locked.lock.end(epoch).await?;
                 Ok(Overwritten { volume, bytes })
             }
             (ended, _) => Err(Failure::new(
@@ -251,21 +256,25 @@ impl<'a> Overwrite<'a> {
     /// Writes a rehearsed difference. After a failure it unlocks the volume if it can.
     async fn replace(
         &self,
-        seen: &pb::Volume,
+        mut seen: pb::Volume,
         undo: &pb::Snapshot,
         planned: &Difference,
         cancel: impl Future<Output = ()>,
     ) -> Result<Overwritten> {
-        let locked = self.open(seen, self.lock_id()).await?;
-        let (volume, target, mut stage) = (&locked.volume, &locked.target, Stage::Unchanged);
-        let opened = wait_open(target, &volume.name).await;
+        let mut locked = match Box::pin(self.begin(&mut seen, undo)).await {
+            Err(error) => return Err(Box::pin(undo::explain(self.cluster, undo, error)).await),
+            Ok(locked) => locked,
+        };
+        let mut stage = Stage::Unchanged;
+        let opened = wait_open(&locked.target, &seen.name).await;
         let writing = async {
             opened?;
-            // Every open takes an epoch.
-            if volume.epoch != seen.epoch {
+            // Only a lock without an owner is granted at another epoch.
+            if locked.lock.volume.epoch != seen.epoch {
                 undo::check_current(self.cluster, undo).await?;
             }
-            self.write(planned, target, Some(undo), &mut stage).await
+            self.write(planned, &mut locked, Some(undo), &mut stage)
+                .await
         };
         let result = match or_cancel(Box::pin(writing), cancel).await {
             Err(error) if stage != Stage::Irreversible => {
@@ -279,18 +288,19 @@ impl<'a> Overwrite<'a> {
     /// Unlocks the volume after `error`: with its old contents, or else with the new ones.
     async fn recover(
         &self,
-        locked: Locked,
+        locked: Locked<'_>,
         undo: &pb::Snapshot,
         planned: &Difference,
         stage: Stage,
         error: Failure,
     ) -> Result<Overwritten> {
-        let (cluster, volume) = (self.cluster, &locked.volume);
+        let cluster = self.cluster;
         if stage == Stage::Zeros {
             let back = Difference {
                 data: planned.zeros.clone(),
                 ..Difference::default()
             };
+            let volume = &locked.lock.volume;
             if let Err(cause) = space::check(cluster, volume, &back, undo, true).await {
                 tracing::warn!("{error}; completing it, because a rollback cannot start: {cause}");
                 let zeroed = planned.write_zeros(&locked.target).await;
@@ -298,21 +308,23 @@ impl<'a> Overwrite<'a> {
                 return done.map_err(|error| error.hint(LOCKED));
             }
         }
-        let Ended::Closed { .. } = locked.target.close().await else {
+        let Locked { mut lock, target } = locked;
+        let Ended::Closed { .. } = target.close().await else {
             return Err(error.hint(LOCKED));
         };
         let undone = async {
             let now = cluster.volume(self.volume_id).await?;
-            if now.reverting != volume.reverting || check_unused(&now).is_err() {
+            if now.reverting != lock.volume.reverting || check_unused(&now).is_err() {
                 return Err(Failure::new(Kind::Conflict, "another process took it over"));
             }
+            // The unlock takes the format state from the snapshot that the lock names.
+            lock.volume = now;
+            lock.redirect(&undo.snapshot_id).await?;
             if stage != Stage::Unchanged {
-                undo::roll_back(cluster, now, undo).await?;
+                undo::roll_back(cluster, &lock, undo).await?;
                 return Ok("the volume was rolled back");
             }
-            // The unlock takes the format state from the snapshot that the lock names.
-            let relocked = self.lock(&now, undo.snapshot_id.clone()).await?;
-            finish(&relocked, locked.client, relocked.epoch, cluster).await?;
+            lock.end(lock.volume.epoch).await?;
             Ok("nothing was changed")
         };
         Err(match undone.await {
@@ -321,36 +333,45 @@ impl<'a> Overwrite<'a> {
         })
     }
 
-    /// Takes over a locked volume, and writes what still differs.
+    /// Takes over a locked volume, and writes what still differs. `lock_epoch` 0 takes any lock. It
+    /// becomes that of the new lock.
     async fn resume(
         &self,
-        undo: Option<&pb::Snapshot>,
+        volume: &pb::Volume,
+        lock_epoch: &mut u64,
         cancel: impl Future<Output = ()>,
     ) -> Result<Overwritten> {
-        let volume = self.cluster.volume(self.volume_id).await?;
-        let locked = self.open(&volume, self.lock_id()).await?;
-        let (volume, target) = (&locked.volume, &locked.target);
-        let opened = wait_open(target, &volume.name).await;
+        let cluster = self.cluster;
+        let mut locked = self.open(volume, Claim::TakeOver(*lock_epoch)).await?;
+        *lock_epoch = locked.lock.epoch.unwrap_or(0);
+        let opened = wait_open(&locked.target, &volume.name).await;
+        let mut undo = None;
         let writing = async {
             opened?;
-            let scope = self.scope(volume, undo).await?;
-            let found = self.compare(scope, Some(target)).await?;
+            let volume = locked.lock.volume.clone();
+            undo = undo::list(cluster, &volume).await?.pop();
+            let scope = self.scope(&volume, undo.as_ref()).await?;
+            let found = self.compare(scope, Some(&locked.target)).await?;
             // Without a way back, a refusal would only keep the volume locked.
-            if let Some(undo) = undo {
+            if let Some(undo) = &undo {
                 let keeps_undo = self.keeps_undo || undo.snapshot_id == self.lock_id();
-                space::check(self.cluster, volume, &found, undo, keeps_undo).await?;
+                space::check(cluster, &volume, &found, undo, keeps_undo).await?;
             }
-            self.write(&found, target, undo, &mut Stage::Data).await
+            self.write(&found, &mut locked, undo.as_ref(), &mut Stage::Data)
+                .await
         };
         let written = or_cancel(Box::pin(writing), cancel).await;
-        self.close(locked, written).await
+        let done = self.close(locked, written).await;
+        let done = done.map_err(|error| error.hint(LOCKED))?;
+        undo::release(cluster, undo.as_ref()).await;
+        Ok(done)
     }
 
     /// Writes the difference, and returns its size.
     async fn write(
         &self,
         difference: &Difference,
-        target: &BlockIo,
+        Locked { lock, target }: &mut Locked<'_>,
         undo: Option<&pb::Snapshot>,
         stage: &mut Stage,
     ) -> Result<u64> {
@@ -361,6 +382,7 @@ impl<'a> Overwrite<'a> {
             difference.write_zeros(target).await?;
         } else {
             *stage = Stage::Irreversible;
+            lock.release_undo().await?;
             if let Some(undo) = undo.filter(|undo| undo.snapshot_id != self.lock_id()) {
                 create::snapshots::delete(self.cluster, vec![undo.snapshot_id.clone()]).await?;
             }

@@ -3,16 +3,18 @@
 //! Invariant: the newest one is not cleaned up while the volume is locked, or may be.
 
 use ashlar_platform::os::random::request_id;
-use ashlar_proto::ids::{ClientId, SnapshotId, VolumeId};
+use ashlar_proto::ids::{SnapshotId, VolumeId};
 use ashlar_proto::labels::UNDO;
 use ashlar_proto::rpc::metadata as pb;
 use nbd_client::revert::Revert;
+use nbd_client::unstable::revert_locked;
 use uuid::Uuid;
 
 use crate::Cluster;
 use crate::create::plan::listing_failure;
 use crate::create::snapshots::delete;
 use crate::failure::{Failure, FailureKind as Kind, Result};
+use crate::lock::Lock;
 
 pub(super) fn id(snapshot: &pb::Snapshot) -> SnapshotId {
     SnapshotId::from_slice(&snapshot.snapshot_id).unwrap_or_default()
@@ -75,6 +77,16 @@ pub(super) async fn release(cluster: &Cluster, undo: Option<&pb::Snapshot>) {
     }
 }
 
+/// Names the cause of an error before the lock, if a later attempt has deleted this one's snapshot.
+pub(super) async fn explain(cluster: &Cluster, undo: &pb::Snapshot, error: Failure) -> Failure {
+    let volume = cluster.volume(&undo.volume_id).await;
+    let listed = async { list(cluster, &volume?).await }.await;
+    match listed.is_ok_and(|all| all.iter().all(|s| s.snapshot_id != undo.snapshot_id)) {
+        true => Failure::new(Kind::Conflict, "another process has begun to overwrite it"),
+        false => error,
+    }
+}
+
 /// Fails if the volume was written or force-promoted since the snapshot.
 pub(super) async fn check_current(cluster: &Cluster, undo: &pb::Snapshot) -> Result<()> {
     let lists = cluster.block_lists()?;
@@ -86,19 +98,19 @@ pub(super) async fn check_current(cluster: &Cluster, undo: &pb::Snapshot) -> Res
     Err(busy.hint("stop its users, and repeat the command"))
 }
 
-/// Restores the old contents and unlocks the volume.
+/// Restores the old contents and unlocks the volume. The lock must name the snapshot.
 pub(super) async fn roll_back(
     cluster: &Cluster,
-    volume: pb::Volume,
+    Lock { volume, client, .. }: &Lock<'_>,
     undo: &pb::Snapshot,
 ) -> Result<()> {
     let revert = Revert {
         volume: VolumeId::from_slice(&volume.volume_id).unwrap_or_default(),
-        name: volume.name,
+        name: volume.name.clone(),
         snapshot: id(undo),
         snapshot_bytes: undo.size_bytes,
     };
-    let done = Box::pin(revert.run(cluster.host_config(ClientId::generate()), |_| {})).await;
+    let done = Box::pin(revert_locked(&revert, cluster.host_config(*client))).await;
     done.map(drop)
         .map_err(|error| Failure::new(Kind::Other, error.to_string()))
 }

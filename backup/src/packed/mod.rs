@@ -8,6 +8,7 @@
 //! - A pack with one regular object has every block that any backup needs of it. Any other pack is
 //!   suspect, and is read before it is relied on (B8).
 
+pub(crate) mod archive;
 pub(crate) mod fetch;
 pub(crate) mod folder;
 pub(crate) mod gc;

@@ -130,11 +130,10 @@ impl PageWriter<'_> {
             let listed = listing.pack(pack);
             if listed.regular().is_none() || corrupt.contains(&pack) {
                 seal = None;
-                let lost = self.lost(Want::whole(pack, listed, &blocks)).await?;
-                match self.job.may_patch && !lost.is_empty() {
-                    true => self.patch(pack, &lost, uploads).await?,
-                    false => changed.extend(lost),
-                }
+                changed.extend(
+                    self.repair(Want::whole(pack, listed, &blocks), uploads)
+                        .await?,
+                );
             }
         }
         changed.sort();
@@ -219,19 +218,16 @@ impl PageWriter<'_> {
                 is_ranged: blocks.len() < object.blocks / 2,
                 ..Want::whole(pack, listed, &blocks)
             };
-            let lost = self.lost(want).await?;
-            match self.job.may_patch && !lost.is_empty() {
-                true => self.patch(pack, &lost, uploads).await?,
-                false => again.extend(lost),
-            }
+            again.extend(self.repair(want, uploads).await?);
             activity::did_part();
         }
         again.sort();
         self.store(&again, Reusable::default(), map, uploads).await
     }
 
-    /// The blocks that a pack has lost.
-    async fn lost(&self, want: Want<'_>) -> Result<Vec<BlockNumber>> {
+    /// Patches the blocks that a pack has lost, or else returns them.
+    async fn repair(&self, want: Want<'_>, uploads: &mut Uploads<'_>) -> Result<Vec<BlockNumber>> {
+        let pack = want.pack;
         let Some(loss) = Fetcher::new(self.job.repository, self.folder)
             .check(want)
             .await?
@@ -243,7 +239,12 @@ impl PageWriter<'_> {
             loss.problem.error,
             loss.blocks.len()
         );
-        Ok(loss.blocks)
+        // An archived pack stays suspect, so every later backup would have to read its patch.
+        if !self.job.may_patch || loss.problem.error.is_archived() {
+            return Ok(loss.blocks);
+        }
+        self.patch(pack, &loss.blocks, uploads).await?;
+        Ok(Vec::new())
     }
 
     /// Uploads lost blocks under the id of their pack.

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_proto::unstable::backup_order::Point;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -86,6 +87,20 @@ impl Manifest {
     /// Whether a new backup may take over what this one has: it was made after all these losses, and so needs nothing that they took.
     pub fn may_be_base(&self, losses: &BTreeSet<String>) -> bool {
         losses.is_subset(&self.losses)
+    }
+
+    /// Its place among other backups (B11).
+    pub(crate) fn point(&self) -> Point {
+        let origin = &self.origin;
+        let point = Point {
+            id: self.backup_id,
+            volume: (origin.cluster_id, origin.volume_id),
+            snapshot: origin.snapshot_id,
+            taken_unix_ms: origin.snapshot_unix_ms,
+            base: self.base,
+            ..Point::default()
+        };
+        point.with_labels(|name| origin.labels.get(name))
     }
 
     pub(crate) fn is_packed(&self) -> bool {

@@ -2,6 +2,7 @@
 //!
 //! Invariant: only an upgrade changes the description, and only its format, so an open repository stays valid.
 
+pub(crate) mod archive;
 mod bucket;
 pub mod codec;
 pub mod id;

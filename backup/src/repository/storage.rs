@@ -99,6 +99,10 @@ impl Storage {
         &self.url
     }
 
+    pub(crate) fn is_directory(&self) -> bool {
+        self.directory.is_some()
+    }
+
     /// Stores an object, in the place of one of the same name.
     pub(crate) async fn put(&self, name: &str, object: Vec<u8>) -> Result<()> {
         self.overwrite(name, object.into()).await

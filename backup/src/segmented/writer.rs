@@ -7,6 +7,7 @@ use std::collections::HashSet;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::job::write::{Counts, Job, is_zeros};
+use crate::repository::archive::Probes;
 use crate::repository::codec::Kind;
 use crate::repository::id::ContentId;
 use crate::repository::manifest::{content_name, parse_content_name};
@@ -18,10 +19,18 @@ const NAMES_PER_HEAD: usize = 64;
 
 /// Returns the ids of the pages.
 pub(crate) async fn write(job: &Job<'_>) -> Result<(Vec<ContentId>, Counts)> {
+    let (unlisted, probes) = unlisted(job).await?;
     let writer = Writer {
         job,
-        unlisted: unlisted(job).await?,
+        unlisted,
+        has_archived: probes.find_archived(job.repository).await?,
     };
+    if writer.has_archived {
+        tracing::warn!(
+            "objects of earlier backups are in an archive storage class; uploading them again. \
+             Remove the bucket's lifecycle rule"
+        );
+    }
     let (mut ids, mut counts) = (Vec::new(), Counts::default());
     for page in 0..job.geometry.pages() {
         ids.push(writer.page(page, &mut counts).await?);
@@ -42,9 +51,9 @@ async fn base_ids(job: &Job<'_>, page: u64) -> Result<Option<Vec<ContentId>>> {
 }
 
 /// The base's segments that a listing did not show. In a repository of much other data, the
-/// listing stops early.
-async fn unlisted(job: &Job<'_>) -> Result<HashSet<u64>> {
-    let mut unlisted = HashSet::new();
+/// listing stops early. Also returns a sample of the others.
+async fn unlisted(job: &Job<'_>) -> Result<(HashSet<u64>, Probes)> {
+    let (mut unlisted, mut probes) = (HashSet::new(), Probes::default());
     for page in 0..job.geometry.pages() {
         let ids = base_ids(job, page).await?.unwrap_or_default();
         unlisted.extend(
@@ -61,17 +70,20 @@ async fn unlisted(job: &Job<'_>) -> Result<HashSet<u64>> {
     while let Some(file) = files.try_next().await? {
         if let Some((_, id)) =
             parse_content_name(file.location.as_ref()).filter(|_| has_payload(&file))
+            && unlisted.remove(&id.prefix())
         {
-            unlisted.remove(&id.prefix());
+            probes.offer(&file);
         }
     }
     unlisted.shrink_to_fit();
-    Ok(unlisted)
+    Ok((unlisted, probes))
 }
 
 struct Writer<'a> {
     job: &'a Job<'a>,
     unlisted: HashSet<u64>,
+    /// Every segment of the base is read again (B12).
+    has_archived: bool,
 }
 
 impl Writer<'_> {
@@ -80,11 +92,16 @@ impl Writer<'_> {
         let base = base_ids(job, page).await?;
         let mut ids = base.clone().unwrap_or_default();
         ids.resize((range.end - range.start) as usize, ContentId::NOTHING);
-        let must_read = |segment| base.is_none() || job.to_read.contains(segment);
+        let must_read = |segment, old: &ContentId| {
+            let is_doubted = self.has_archived && !old.is_nothing();
+            base.is_none() || is_doubted || job.to_read.contains(segment)
+        };
         let mut work: Vec<_> = range.clone().zip(ids.clone()).collect();
-        work.retain(|(segment, old)| must_read(*segment) || self.unlisted.contains(&old.prefix()));
+        work.retain(|(segment, old)| {
+            must_read(*segment, old) || self.unlisted.contains(&old.prefix())
+        });
         let stored = stream::iter(work).map(|(segment, old)| async move {
-            if !must_read(segment) && self.exists(old).await? {
+            if !must_read(segment, &old) && self.exists(old).await? {
                 return Ok((segment, None));
             }
             Ok::<_, BackupError>((segment, Some(self.segment(segment).await?)))

@@ -83,7 +83,8 @@ impl Run<'_> {
             },
             progress: &Silent,
         };
-        Box::pin(backup.run(Subject::Volumes(self.job.volume_ids.clone()))).await
+        let volumes = Subject::Volumes(self.job.volume_ids.clone());
+        Box::pin(backup.run_part(volumes, !self.job.skipped_volumes.is_empty())).await
     }
 
     async fn verify_and_expire(

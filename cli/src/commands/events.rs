@@ -1,8 +1,8 @@
 //! `ashlar events`: who did what, and what the cluster saw and did (docs/operations/events.md).
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use ashlar_platform::input::duration;
+use ashlar_cli::unstable::time;
 use ashlar_platform::terminal;
 use clap::ValueEnum;
 use metadata_raft::reports::{Event, Events};
@@ -21,11 +21,12 @@ const ALL: u32 = u32::MAX;
 /// Arguments of `events`.
 #[derive(clap::Args, Debug)]
 pub struct EventsArgs {
-    /// Show events from this time on: an age such as 2h, or a time such as 2026-01-02T03:04:05Z
-    #[arg(long, value_name = "TIME", value_parser = unix_ms)]
+    /// Show events from this time on: an age such as 2h, a date, or a time such as
+    /// 2026-01-02T03:04:05Z
+    #[arg(long, value_name = "TIME", value_parser = time::first_ms)]
     since: Option<u64>,
     /// Show events up to this time, written like --since
-    #[arg(long, value_name = "TIME", value_parser = unix_ms, conflicts_with = "follow")]
+    #[arg(long, value_name = "TIME", value_parser = time::last_ms, conflicts_with = "follow")]
     until: Option<u64>,
     /// Show the events of this volume, by name, ID or NAMESPACE/CLAIM
     #[arg(long)]
@@ -54,20 +55,6 @@ enum EventKind {
     Action,
     /// Routine requests of storage daemons and volume clients
     Client,
-}
-
-fn unix_ms(text: &str) -> std::result::Result<u64, String> {
-    let time = match (humantime::parse_rfc3339_weak(text), duration::seconds(text)) {
-        (Ok(time), _) => Some(time),
-        (_, Ok(age)) => SystemTime::now().checked_sub(Duration::from_secs(age)),
-        _ => {
-            return Err(
-                "expected an age such as 2h, or a time such as 2026-01-02T03:04:05Z".into(),
-            );
-        }
-    };
-    let since = time.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-    Ok(since.unwrap_or_default().as_millis() as u64)
 }
 
 impl EventsArgs {

@@ -180,6 +180,8 @@ fn finish(
 struct Left {
     replicas: u32,
     bytes: u64,
+    /// Whether a disk with replicas is still marked as draining.
+    is_draining: bool,
 }
 
 async fn left(metadata: &mut Metadata, target: &Target) -> Result<Left> {
@@ -188,6 +190,8 @@ async fn left(metadata: &mut Metadata, target: &Target) -> Result<Left> {
     Ok(mine.fold(Left::default(), |sum, d| Left {
         replicas: sum.replicas + d.replica_count,
         bytes: sum.bytes + if d.replica_count > 0 { d.used_bytes } else { 0 },
+        is_draining: sum.is_draining
+            || (d.replica_count > 0 && d.service() == pb::Service::Draining),
     }))
 }
 
@@ -206,6 +210,13 @@ async fn wait_drained(
         if now.replicas == 0 {
             bar.finish_and_clear();
             return Ok(now);
+        }
+        if !now.is_draining {
+            bar.abandon();
+            return Err(CliError::conflict(format!(
+                "the drain of {} was cancelled: {} replica(s) remain",
+                target.text, now.replicas
+            )));
         }
         bar.set_position(first.bytes.saturating_sub(now.bytes));
         bar.set_message(format!(

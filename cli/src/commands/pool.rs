@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ashlar_platform::input::duration;
 use ashlar_platform::input::labels::Labels;
 use ashlar_platform::os::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
@@ -120,7 +119,7 @@ pub struct SpecArgs {
     flatten: Option<Flatten>,
     /// Keep deleted volumes in the trash for this long, such as 7d; 0 turns the trash off [default
     /// for a new pool: 0]
-    #[arg(long, value_name = "DURATION", value_parser = duration::seconds)]
+    #[arg(long, value_name = "DURATION", value_parser = ashlar_platform::unstable::period::<0, { u64::MAX }>)]
     trash_retention: Option<u64>,
 }
 

@@ -2,9 +2,11 @@
 //! of that backup (docs/internals/claim-restore.md, P4).
 
 use std::collections::{BTreeSet, HashMap};
+use std::time::SystemTime;
 
 use ashlar_proto::labels;
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::backup_order::{self, Point};
 use uuid::Uuid;
 
 use crate::error::{Error, Result};
@@ -86,7 +88,17 @@ impl Policy {
             ignored.is_none_or(|ids| ids.contains(&cluster(b)))
         };
         backups.retain(|b| b.claim == claim && (is_allowed(b) || !is_ignored(b)));
-        match backups.into_iter().max_by_key(|b| b.snapshot_unix_ms) {
+        let points = Vec::from_iter(backups.iter().map(point));
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let latest = backup_order::latest(&points, now.as_millis() as u64).map_err(|candidates| {
+            let ids = Vec::from_iter(candidates.iter().map(|at| points[*at].id.to_string()));
+            Error::Precondition(format!(
+                "a clock was wrong, so the latest backup of claim {claim} is one of {}; restore it \
+                 with `kubectl ashlar restore --at`, or delete the others",
+                ids.join(", ")
+            ))
+        })?;
+        match latest.map(|at| backups.swap_remove(at)) {
             Some(latest) if !is_allowed(&latest) => Err(Error::Precondition(format!(
                 "the latest backup of claim {claim} is from cluster {}, which the StorageClass \
                  does not name; add that id to {CLUSTERS} to restore it, or to {IGNORED}",
@@ -95,6 +107,18 @@ impl Policy {
             latest => Ok(latest),
         }
     }
+}
+
+fn point(backup: &pb::BackupInfo) -> Point {
+    let id = |bytes: &[u8]| Uuid::from_slice(bytes).unwrap_or_default();
+    let point = Point {
+        id: id(&backup.backup_id),
+        volume: (id(&backup.cluster_id), id(&backup.volume_id)),
+        snapshot: id(&backup.snapshot_id),
+        taken_unix_ms: backup.snapshot_unix_ms,
+        ..Point::default()
+    };
+    point.with_labels(|name| backup.labels.get(name))
 }
 
 #[cfg(test)]

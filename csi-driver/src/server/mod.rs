@@ -121,6 +121,10 @@ pub async fn serve(
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
     ashlar_platform::grpc::remember_addresses_in(&options.socket.with_file_name(""));
+    let binding = ashlar_platform::unstable::ClusterBinding::of(&options.metadata);
+    if let Err(error) = binding.remember_in(&options.socket.with_file_name(""), false) {
+        tracing::warn!(%error, "cannot read the cluster id");
+    }
     let metadata = Metadata::new(&options.metadata, options.tls.as_ref())?;
     let observer = match options.metrics {
         None => None,

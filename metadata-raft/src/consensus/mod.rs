@@ -378,6 +378,16 @@ impl Consensus {
         }
     }
 
+    /// What the check of every call needs (I2).
+    pub(crate) fn member_of(&self) -> ashlar_platform::unstable::MemberOf {
+        let state = self.shared.state();
+        ashlar_platform::unstable::MemberOf {
+            cluster: state.cluster(),
+            level: state.level().0,
+            awaits_recovery: self.startup.to_recover && state.cluster().is_nil(),
+        }
+    }
+
     fn awaits_recovery(&self) -> bool {
         self.startup.to_recover && self.shared.state().cluster().is_nil()
     }

@@ -6,12 +6,14 @@
 use std::time::Duration;
 
 use ashlar_proto::ids::{DiskId, ReplicaState, SnapshotId};
+use ashlar_proto::unstable::lock::ROLL_BACK_AFTER;
 use ashlar_proto::unstable::upgrade::FINISH_UPGRADE;
 
 use super::status::{disk_name, is_attachment_stuck, node_name};
 use super::volume::{Fault, describe, fault, lacks_slots, usable};
 use super::waits::{Operation, Wait};
 use crate::leader::liveness::{View, layers};
+use crate::model::lock::Remedy;
 use crate::model::{self, Group, Volume};
 use crate::planner::DiskView as _;
 use crate::planner::obstacle::{self, Obstacle};
@@ -352,6 +354,34 @@ impl Adviser<'_> {
     }
 
     fn revert(&self) -> Advice {
+        let (view, volume) = (self.view, self.volume);
+        let lock = view.state.lock(volume.id);
+        let remedy = view.state.remedy(volume).map(|remedy| match remedy {
+            Remedy::RollBack(_) => "rolls the volume back",
+            Remedy::Complete(_) => "completes the revert",
+            Remedy::Discard => "deletes the volume",
+        });
+        let (Some(lock), Some(remedy)) = (lock, remedy) else {
+            return self.revert_without_remedy();
+        };
+        let (owner, seconds) = (&lock.owner_name, ROLL_BACK_AFTER.as_secs());
+        let Some(idle) = view.lock_abandoned_for(volume) else {
+            let way_out = format!("{seconds} s after that process ends, the cluster {remedy}.");
+            return advice(format!("{owner} to finish writing"), way_out);
+        };
+        if let Some(failure) = view.liveness.locks.failure(volume.id) {
+            let way_out = format!(
+                "Repeat the command. The cluster tries again every minute, but failed: {failure}"
+            );
+            return advice("the end of an interrupted revert or restore", way_out);
+        }
+        let left = ROLL_BACK_AFTER.saturating_sub(idle).as_secs();
+        let way_out =
+            format!("Unless another command takes over, the cluster {remedy} in {left} s.");
+        advice(format!("{owner}, which has stopped responding"), way_out)
+    }
+
+    fn revert_without_remedy(&self) -> Advice {
         let (waits_for, way_out) = match self.volume.is_restoring() {
             true => (
                 "a backup restore or an import to finish",

@@ -156,6 +156,12 @@ pub fn judge(facts: &Facts<'_>) -> Vec<Condition> {
     for disk in state.disks() {
         judge_disk(found.on(Focus::Disk(disk.id)), facts, disk);
     }
+    for (node, reason) in view.liveness.unserved.current(view.now) {
+        let subject = || format!("{node}:{reason}");
+        found
+            .on(Focus::Cluster)
+            .add(&rules::NOT_SERVED, true, subject);
+    }
     if !planted(PlantedBug::BlockedPathsUnreported) {
         judge_data_paths(&mut found, view);
     }
@@ -355,6 +361,8 @@ fn judge_replicas(found: &mut Found<'_>, view: &View<'_>, volume: &Volume) {
 fn judge_use(found: &mut Found<'_>, facts: &Facts<'_>, volume: &Volume) {
     let (view, state) = (facts.view, facts.view.state);
     let name = || volume_name(state, volume);
+    let is_abandoned = view.lock_abandoned_for(volume).is_some();
+    found.add(&rules::LOCKED, is_abandoned, name);
     if let Some(primary) = state.writer(volume) {
         found.add(&rules::STUCK, is_attachment_stuck(view, volume), || {
             format!("{} (attached by {})", name(), primary.client_name)

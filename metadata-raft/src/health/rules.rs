@@ -212,6 +212,25 @@ pub const STUCK: Rule = Rule {
     action: "Bring the client back. If it is gone for good, run `ashlar volume detach VOLUME`.",
 };
 
+pub const LOCKED: Rule = Rule {
+    name: "AshlarVolumeLocked",
+    severity: "critical",
+    wait: Duration::from_secs(5 * 60),
+    impact: Impaired,
+    summary: "Volumes are locked by an interrupted revert, restore or import",
+    action: "`ashlar volume explain VOLUME` says whether the cluster rolls it back. Otherwise repeat \
+             the interrupted command.",
+};
+
+pub const NOT_SERVED: Rule = Rule {
+    name: "AshlarDiskNotServed",
+    severity: "warning",
+    wait: Duration::from_secs(15 * 60),
+    impact: Ok,
+    summary: "Storage daemons do not serve some of their disks",
+    action: "Correct each reason, or take the disk out of the daemon's configuration.",
+};
+
 pub const MIRROR_SPLIT: Rule = Rule {
     name: "AshlarMirrorSplitBrain",
     severity: "critical",
@@ -331,6 +350,7 @@ pub const ALL: &[&Rule] = &[
     &WAITS,
     &STALLED,
     &NO_SLOTS,
+    &LOCKED,
     &ERRORS,
     &UNMENDED,
     &DISK_FAILED,
@@ -344,6 +364,7 @@ pub const ALL: &[&Rule] = &[
     &members::CLOCK_SKEW,
     &NODE_SILENT,
     &DISK_DOWN,
+    &NOT_SERVED,
     &DISK_UNREACHABLE,
     &PATH_BROKEN,
     &UNKNOWN_REPLICAS,

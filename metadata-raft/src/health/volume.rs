@@ -83,6 +83,7 @@ enum Cause {
     Errors,
     Stalled,
     Opening,
+    AbandonedLock,
     CutOff(DiskId),
 }
 
@@ -121,6 +122,9 @@ impl VolumeHealth {
             Cause::Errors => "requests failed in the last 10 minutes".to_owned(),
             Cause::Stalled => return "its client completes no requests".to_owned(),
             Cause::Opening => return "its client has not finished opening it".to_owned(),
+            Cause::AbandonedLock => {
+                return "it is locked by an interrupted revert, restore or import".to_owned();
+            }
             Cause::CutOff(disk) => format!("its client cannot reach {}", disk_name(view, disk)),
         };
         match self.status {
@@ -147,6 +151,9 @@ pub fn volume_health(view: &View<'_>, volume: &Volume) -> VolumeHealth {
     let mut health = redundancy(view, volume);
     if lacks_slots(view, volume) {
         health.lower(Status::Waiting, Cause::NoSlots);
+    }
+    if view.lock_abandoned_for(volume).is_some() {
+        health.lower(Status::Waiting, Cause::AbandonedLock);
     }
     if let blocks @ 1.. = view.state.scrub(volume.id).counts.unmended_blocks {
         health.lower(Status::Degraded, Cause::Unrecoverable(blocks));

@@ -13,6 +13,7 @@ use ashlar_proto::placement::Placement;
 use serde::{Deserialize, Serialize};
 
 use super::events::Observation;
+use super::lock::AcquireLock;
 use super::{
     Answer, CloneVolume, CreateVolume, Feature, ModifyVolume, Operation, Parent, Response,
     Settings, State, ZoneSpread,
@@ -56,6 +57,14 @@ pub(crate) enum Action {
         now_unix_ms: u64,
     },
     RecordEvents(Vec<Observation>),
+    AcquireLock(AcquireLock),
+    /// Deletes a new volume under this lock, or under one without an owner (O5).
+    DiscardLocked {
+        volume: VolumeId,
+        lock_epoch: Option<u64>,
+    },
+    /// Changes nothing, but stops a member of 0.4.0 (U5).
+    MarkLevel,
 }
 
 /// What a new volume starts with.
@@ -111,6 +120,18 @@ impl Action {
             | Self::EndMoves { volume: _, held: _ } => Feature::FamilyMoves.level(),
             Self::SpreadZones { pool: _, spread: _ } => Feature::PoolSettings.level(),
             Self::RecordEvents(_) => Feature::Events.level(),
+            Self::AcquireLock(AcquireLock {
+                volume: _,
+                owner: _,
+                owner_name: _,
+                target: _,
+                claim: _,
+            })
+            | Self::DiscardLocked {
+                volume: _,
+                lock_epoch: _,
+            }
+            | Self::MarkLevel => Feature::LockOwners.level(),
         }
     }
 
@@ -125,6 +146,9 @@ impl Action {
             Self::SpreadZones { .. } => 205,
             Self::MigrateFamily { .. } => 206,
             Self::RecordEvents(_) => 207,
+            Self::AcquireLock(_) => 208,
+            Self::DiscardLocked { .. } => 209,
+            Self::MarkLevel => 210,
         }
     }
 
@@ -174,6 +198,11 @@ impl Action {
                 all.iter().for_each(|seen| state.events.record(seen));
                 Ok(Answer::Done)
             }
+            Self::AcquireLock(request) => state.acquire_lock(request),
+            Self::DiscardLocked { volume, lock_epoch } => {
+                state.discard_locked(*volume, *lock_epoch)
+            }
+            Self::MarkLevel => Ok(Answer::Done),
         }
     }
 
@@ -204,7 +233,10 @@ impl Action {
             | Self::EndMoves { .. }
             | Self::SpreadZones { .. }
             | Self::MigrateFamily { .. }
-            | Self::RecordEvents(_) => {
+            | Self::RecordEvents(_)
+            | Self::AcquireLock(_)
+            | Self::DiscardLocked { .. }
+            | Self::MarkLevel => {
                 return None;
             }
         })

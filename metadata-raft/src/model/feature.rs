@@ -2,6 +2,7 @@
 //!
 //! Invariant: a released level never changes, because members of two releases apply one log.
 
+use ashlar_proto::unstable::lock;
 use ashlar_proto::unstable::upgrade::FINISH_UPGRADE;
 use ashlar_proto::{backup_request, class_schedule, floor, scrub};
 
@@ -54,6 +55,7 @@ pub(crate) enum Feature {
     /// A scrub before the replica count is lowered.
     VerifiedRemoval,
     Events,
+    LockOwners,
 }
 
 impl Feature {
@@ -81,6 +83,7 @@ impl Feature {
             Self::FamilyMoves | Self::PoolSettings | Self::VerifiedRemoval => 7,
             Self::Events => 8,
             // The protocol crate publishes these.
+            Self::LockOwners => lock::LEVEL,
             Self::Floors => floor::LEVEL,
             Self::BackupRequests => backup_request::LEVEL,
             Self::ClassSchedules => class_schedule::LEVEL,

@@ -21,6 +21,7 @@ mod floors;
 mod image;
 mod indexes;
 mod invariants;
+pub(crate) mod lock;
 pub mod mirror;
 mod mutation;
 pub(crate) mod notable;

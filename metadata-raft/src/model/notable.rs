@@ -20,6 +20,9 @@ pub(crate) fn describe(state: &State, mutation: &Mutation, unix_ms: u64) -> Vec<
             evicted_grant: Some(_),
             ..
         }) => vec![words.volume("ClientDetached", *volume)],
+        Mutation::Action(Action::DiscardLocked { volume, .. }) => {
+            vec![words.volume("IncompleteVolumeDeleted", *volume)]
+        }
         Mutation::Action(_) => Vec::new(),
     }
 }
@@ -41,6 +44,11 @@ fn describe_released(words: &Words<'_>, operation: &Operation) -> Vec<Observatio
         Operation::EndMigration { volume, .. } => vec![words.volume("MigrationEnded", *volume)],
         Operation::SetAside { volume, .. } => vec![words.volume("ClientEvicted", *volume)],
         Operation::CutParent { volume, .. } => vec![words.volume("CloneFlattened", *volume)],
+        Operation::EndRevert {
+            volume, snapshot, ..
+        } if state.is_undo_of_lock(*volume, *snapshot) => {
+            vec![words.volume("VolumeRolledBack", *volume)]
+        }
         Operation::EndScrub(end) => vec![Observation {
             detail: format!("{} unrecoverable blocks", end.counts.unmended_blocks),
             ..words.volume("ScrubEnded", end.volume)

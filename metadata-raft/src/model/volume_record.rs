@@ -17,7 +17,10 @@ use ashlar_proto::scrub::ScrubCheckpoint;
 use serde::{Deserialize, Serialize};
 
 use super::attachment::Clients;
-use super::{FirstSplit, Migration, Promotion, Refusal, Scrub, State, TrashEntry, validate};
+use super::lock::Lock;
+use super::{
+    Feature, FirstSplit, Migration, Promotion, Refusal, Scrub, State, TrashEntry, validate,
+};
 
 /// What a user chooses for a volume. A metadata restore keeps it.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -60,6 +63,8 @@ pub(super) struct VolumeRecord {
     pub rebuilt: BTreeSet<DiskId>,
     pub first_split: Option<FirstSplit>,
     pub trash: Option<TrashEntry>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lock: Option<Lock>,
 }
 
 static EMPTY: LazyLock<VolumeRecord> = LazyLock::new(VolumeRecord::default);
@@ -79,8 +84,10 @@ impl VolumeRecord {
             rebuilt: _,
             first_split: _,
             trash: _,
+            lock,
         } = self;
-        settings.level()
+        let of_lock = lock.as_ref().map(|_| Feature::LockOwners.level());
+        settings.level().max(of_lock.unwrap_or(level::FIRST))
     }
 
     pub fn is_scrubbing(&self) -> bool {
@@ -186,6 +193,10 @@ pub(super) fn check_records(state: &State) -> Result<(), String> {
             (
                 record.trash.is_some() && !volume.hidden,
                 "a trash entry although it is not deleted",
+            ),
+            (
+                !state.is_lock_valid(volume),
+                "an owner without a lock, or without its undo snapshot",
             ),
             (
                 !record.clients.fit(volume),

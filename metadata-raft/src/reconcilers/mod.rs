@@ -2,6 +2,7 @@
 //!
 //! Invariant: the loops are level-triggered, and every pause is bounded (`pacing`).
 
+mod child;
 pub(crate) mod cluster;
 pub(crate) mod pacing;
 pub(crate) mod schedule;

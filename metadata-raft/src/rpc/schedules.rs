@@ -330,6 +330,8 @@ pub(crate) fn leave_out(
     volumes.retain(|(id, _)| {
         let volume = state.volume(*id);
         let refusal = volume.and_then(|v| state.check_may_reserve(v).err());
+        // Another snapshot, perhaps of another schedule, ends soon.
+        let refusal = refusal.filter(|_| !volume.is_some_and(|v| v.is_snapshot_pending()));
         reasons.extend(refusal.iter().map(|r| r.message.clone()));
         refusal.is_none()
     });

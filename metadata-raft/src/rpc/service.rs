@@ -6,8 +6,10 @@ use std::time::{Duration, Instant};
 
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::rpc::metadata::metadata_server::Metadata;
+use ashlar_proto::unstable::control::disks_server::Disks;
+use ashlar_proto::unstable::control::locks_server::Locks;
 use ashlar_proto::unstable::control::upgrade_server::Upgrade;
-use ashlar_proto::unstable::control::{FinalizeRequest, FinalizeResponse};
+use ashlar_proto::unstable::control::{self, FinalizeRequest, FinalizeResponse};
 use ashlar_proto::unstable::upgrade::cluster_response;
 use tonic::{Request, Response, Status};
 
@@ -15,13 +17,15 @@ use super::auth::audit::AuditRecord;
 use super::auth::origin::Origin;
 use super::auth::worker_roles::check_watch;
 use super::cluster::recovery::{self, StateStream};
-use super::cluster::{departures, disks, drain, heartbeat, members, nodes, pools, upgrade};
+use super::cluster::{
+    departures, disks, drain, heartbeat, members, nodes, pools, unserved, upgrade,
+};
 use super::mirror::worker;
 use super::router::{ATTEMPT_TIMEOUT, confirmed_cluster, route};
 use super::snapshot::{self, freezes, reader};
 use super::volume::watch::{self, EventStream};
 use super::volume::{
-    attach, clones, deletion, floors, force_promote, io_reports, migrate, modify, provision,
+    attach, clones, deletion, floors, force_promote, io_reports, locks, migrate, modify, provision,
     publications, replicas, scrubs, sharing,
 };
 use super::{backup_requests, mirror, schedules, tickets, views};
@@ -133,6 +137,30 @@ impl Upgrade for Service {
         count_call("finalize", async { call.await.map(Response::new) }).await
     }
 }
+
+/// As `routed`, for a service of `ashlar.control.v1`.
+macro_rules! routed_control {
+    ($service:ident { $($module:ident::$name:ident: $request:ident => $reply:ident;)* }) => {
+        #[tonic::async_trait]
+        impl $service for Service {
+            $(async fn $name(&self, request: Request<control::$request>) -> Reply<control::$reply> {
+                self.0.consensus.check_recovered(stringify!($name))?;
+                let call = route(&self.0, ATTEMPT_TIMEOUT, request, |cx, r| Box::pin($module::$name(cx, r)));
+                count_call(stringify!($name), async { call.await.map(Response::new) }).await
+            })*
+        }
+    };
+}
+
+routed_control!(Locks {
+    locks::acquire_lock: AcquireLockRequest => AcquireLockResponse;
+    locks::renew_lock: RenewLockRequest => RenewLockResponse;
+    locks::discard_locked: DiscardLockedRequest => DiscardLockedResponse;
+});
+
+routed_control!(Disks {
+    unserved::report_unserved: ReportUnservedRequest => ReportUnservedResponse;
+});
 
 routed! {
     disks::register_disk: pb::RegisterDiskRequest => pb::Disk;

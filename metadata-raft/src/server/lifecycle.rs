@@ -11,9 +11,12 @@ use std::time::{Duration, Instant};
 use ashlar_platform::grpc::{GuardLayer, Incoming};
 use ashlar_platform::level;
 use ashlar_platform::os::clock as monotonic;
+use ashlar_platform::unstable::ClusterCheckLayer;
 use ashlar_proto::rpc::metadata::backup_key_record_server::BackupKeyRecordServer;
 use ashlar_proto::rpc::metadata::metadata_server::MetadataServer;
 use ashlar_proto::rpc::raft::raft_server::RaftServer as RaftService;
+use ashlar_proto::unstable::control::disks_server::DisksServer;
+use ashlar_proto::unstable::control::locks_server::LocksServer;
 use ashlar_proto::unstable::control::upgrade_server::UpgradeServer;
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver as _;
@@ -52,7 +55,7 @@ use crate::reconcilers::cluster::{
 };
 use crate::reconcilers::schedule;
 use crate::reconcilers::volume::{
-    evict, idle, offline_rebuild, rebuild, relocate, scrub, snapshot_gc, trash,
+    evict, idle, locks, offline_rebuild, rebuild, relocate, scrub, snapshot_gc, trash,
 };
 use crate::rpc::service::Service;
 
@@ -256,6 +259,7 @@ impl Running {
             Box::pin(departed::run(cx.clone())),
             Box::pin(offline_rebuild::run(cx.clone())),
             Box::pin(evict::run(cx.clone(), options.replace_after)),
+            Box::pin(locks::run(cx.clone())),
             Box::pin(scrub::run(cx.clone(), options.scrub_interval)),
             Box::pin(snapshot_gc::run(cx.clone())),
             Box::pin(trash::run(cx.clone(), Some(options.data.clone()))),
@@ -398,6 +402,10 @@ fn serve(
     let (health, health_service) = tonic_health::server::health_reporter();
     let reporting = report_health(cx.clone(), health);
     let tls = cx.peers.tls().cloned();
+    let member = cx.clone();
+    let cluster_check = ClusterCheckLayer(Arc::new(move || member.consensus.member_of()));
+    let disk_service = DisksServer::new(Service(cx.clone()));
+    let lock_service = LocksServer::new(Service(cx.clone()));
     let upgrade = UpgradeServer::new(Service(cx.clone()));
     let metadata = MetadataServer::new(Service(cx)).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let raft = RaftService::new(raft)
@@ -410,10 +418,13 @@ fn serve(
             let _ = stopping.wait_for(|r| r.stopping).await;
         };
         let serving = Server::builder()
+            .layer(cluster_check)
             .layer(GuardLayer)
             .add_service(health_service)
             .add_service(metadata)
             .add_service(upgrade)
+            .add_service(lock_service)
+            .add_service(disk_service)
             .add_service(raft)
             .add_service(BackupKeyRecordServer::new(keys))
             .serve_with_incoming_shutdown(incoming, stop);

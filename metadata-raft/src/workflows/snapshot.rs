@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use ashlar_platform::clock::{self, Time};
 use ashlar_proto::ids::{SnapshotId, VolumeId};
+use ashlar_proto::unstable::unresponsive;
 use tokio::sync::broadcast;
 use tonic::{Code, Status};
 
@@ -116,8 +117,9 @@ async fn try_take(
     let commits = match await_held(cx, &ids, began, changes).await {
         Ok(commits) => commits,
         Err(why) => {
+            let status = unresponsive::put(Status::aborted(why), &unheld(cx, &ids));
             cancel_snapshots(cx, ids).await;
-            return Err(Status::aborted(why).into());
+            return Err(status.into());
         }
     };
     let command = Command {
@@ -202,6 +204,13 @@ pub(crate) async fn await_held(
             () = tokio::time::sleep(report_time.saturating_sub(passed)) => {}
         }
     }
+}
+
+/// The volumes of a reservation whose primaries have not reported.
+fn unheld(cx: &Context, ids: &[SnapshotId]) -> Vec<VolumeId> {
+    let is_waiting = |id: &&SnapshotId| matches!(hold_progress(cx, &[**id]), Progress::Waiting(_));
+    let volume = |id: &SnapshotId| cx.consensus.state().snapshots().get(*id).map(|s| s.volume);
+    ids.iter().filter(is_waiting).filter_map(volume).collect()
 }
 
 fn hold_progress(cx: &Context, ids: &[SnapshotId]) -> Progress {

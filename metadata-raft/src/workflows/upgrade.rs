@@ -23,7 +23,7 @@ use crate::context::Context;
 use crate::health::status::node_name;
 use crate::leader::liveness::View;
 use crate::leader::liveness::client_levels::Reporter;
-use crate::model::{Command, Operation, RequestKey};
+use crate::model::{Action, Command, Feature, Operation, Proposal, RequestKey};
 
 /// Time for a member to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -249,7 +249,13 @@ pub(crate) async fn raise(cx: &Context, request: RequestKey, level: u32) -> Resu
     let release = level::RELEASE.to_owned();
     let operation = Operation::RaiseLevel { level, release };
     let command = Command { request, operation };
-    cx.consensus.propose(command).await.map(drop)
+    cx.consensus.propose(command).await?;
+    if cx.consensus.state().supports(Feature::LockOwners) {
+        // U5. Without the mark, such a member stops at a later command.
+        let mark = Proposal::new(RequestKey::generate(), Action::MarkLevel);
+        let _ = cx.consensus.propose(mark).await;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

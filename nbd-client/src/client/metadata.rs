@@ -219,7 +219,10 @@ mod tests {
 
     fn unconnected(members: u16) -> Members {
         let addresses: Vec<String> = (1..=members).map(|m| format!("127.0.0.1:{m}")).collect();
-        Members::new(&addresses, None).unwrap()
+        let members = Members::new(&addresses, None).unwrap();
+        let binding = ashlar_platform::unstable::ClusterBinding::of(&addresses);
+        binding.confirm(ashlar_proto::ids::ClusterId([1; 16]));
+        members
     }
 
     /// The first attempt hangs, and later ones return their number.

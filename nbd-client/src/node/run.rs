@@ -126,6 +126,13 @@ pub async fn run(config: NodeConfig, shutdown: impl Future<Output = ()>) -> Resu
     ))?;
     ashlar_platform::grpc::remember_addresses_in(&config.state_dir);
     let boot_id = ashlar_platform::boot_id().map_err(state("cannot read the boot id"))?;
+    // I3.
+    let stored = records.load().map_err(NodeError::Record)?;
+    let boot_id = uuid::Uuid::from_bytes(boot_id).to_string();
+    let has_devices = stored.iter().any(|record| record.boot_id == boot_id);
+    let binding = ashlar_platform::unstable::ClusterBinding::of(&config.metadata);
+    (binding.remember_in(&config.state_dir, has_devices))
+        .map_err(state("cannot read the cluster id"))?;
     let (host, mut threads) = Host::start(HostConfig {
         metadata: config.metadata.clone(),
         tls: config.tls.clone(),
@@ -138,7 +145,7 @@ pub async fn run(config: NodeConfig, shutdown: impl Future<Output = ()>) -> Resu
         host,
         client,
         records,
-        uuid::Uuid::from_bytes(boot_id).to_string(),
+        boot_id,
         config.state_dir.clone(),
         config.node.clone(),
         config.share,

@@ -47,10 +47,15 @@ impl AuditUser {
     /// # Errors
     /// If tonic rejects the header.
     pub fn announce(endpoint: Endpoint) -> Result<Endpoint, tonic::transport::Error> {
-        match Self::own() {
-            Some(Self(name)) => endpoint.user_agent(format!("{PRODUCT}{name}")),
+        match Self::own_product() {
+            Some(product) => endpoint.user_agent(product),
             None => Ok(endpoint),
         }
+    }
+
+    /// The product token of [`Self::own`].
+    pub(super) fn own_product() -> Option<String> {
+        Self::own().map(|Self(name)| format!("{PRODUCT}{name}"))
     }
 
     /// The person that a request of `caller` names.

@@ -10,6 +10,7 @@
 mod audit_user;
 mod caller;
 mod client;
+pub(crate) mod cluster_id;
 mod guard;
 mod incoming;
 pub(crate) mod metadata_client;

@@ -21,6 +21,7 @@ impl Labels {
         let items = split(text, starts_pair);
         let pairs: Vec<_> = items.iter().map(|i| pair(i)).collect::<Result<_, _>>()?;
         for (name, value) in &pairs {
+            warn_of_spaces(name, value);
             if name.ends_with('!') || value.starts_with('=') {
                 warn(&format!(
                     "`!=` and `==` are not operators here: the label {name:?} has the value {value:?}"
@@ -51,7 +52,10 @@ impl Changes {
         let change = |item: &String| match item.strip_suffix('-').filter(|n| !n.contains('=')) {
             Some("") => Err("the label name is empty".to_owned()),
             Some(name) => Ok((name.to_owned(), None)),
-            None => pair(item).map(|(name, value)| (name, Some(value))),
+            None => pair(item).map(|(name, value)| {
+                warn_of_spaces(&name, &value);
+                (name, Some(value))
+            }),
         };
         let items = split(text, starts_change);
         items.iter().map(change).collect::<Result<_, _>>().map(Self)
@@ -134,6 +138,25 @@ pub fn pair(text: &str) -> Result<(String, String), String> {
     }
 }
 
+/// A selector ignores spaces around a name or a value, so it would never match such a label.
+fn warn_of_spaces(name: &str, value: &str) {
+    if has_stray_spaces(name, value) {
+        warn(&format!(
+            "the spaces are part of the label: its name is {name:?} and its value {value:?}; write \
+             NAME=VALUE without them, or selectors will not find it"
+        ));
+    }
+}
+
+fn has_stray_spaces(name: &str, value: &str) -> bool {
+    // The second pair of `a=1, b = 2` becomes a part of the first value.
+    let hides_pair = |part: &str| {
+        let name = part.split_once('=').map(|(name, _)| name.trim_start());
+        name.is_some_and(|name| name != name.trim_end() && is_name(name.trim_end()))
+    };
+    name != name.trim() || value != value.trim() || value.split(',').skip(1).any(hides_pair)
+}
+
 fn is_name(text: &str) -> bool {
     let is_valid = |c: char| c.is_alphanumeric() || "-_./".contains(c);
     !text.is_empty() && text.chars().all(is_valid)
@@ -166,6 +189,14 @@ fn split(text: &str, starts_item: impl Fn(&str) -> bool) -> Vec<String> {
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
+
+    #[test]
+    fn spaces_that_would_hide_a_label_are_noticed() {
+        for (name, value) in [("backup ", " yes"), ("backup", "yes "), ("a", "1, b = 2")] {
+            assert!(has_stray_spaces(name, value), "{name}={value}");
+        }
+        assert!(!has_stray_spaces("note", "two words, x=1"));
+    }
 
     fn labels(text: &str) -> Vec<String> {
         let pairs: Vec<_> = Labels::collect(&[Labels::parse(text).unwrap()]);

@@ -7,6 +7,7 @@ pub mod duration;
 pub mod file;
 pub mod labels;
 pub mod network;
+pub(crate) mod period;
 pub mod share;
 pub mod size;
 pub mod url;

@@ -1,7 +1,10 @@
 //! Items for the other crates of this workspace. They may change in any release.
 
+pub mod backup_order;
+pub mod lock;
 pub mod settings;
 pub mod size;
+pub mod unresponsive;
 pub mod upgrade;
 
 /// `ashlar.control.v1`: the generated code of services and messages that may still grow.

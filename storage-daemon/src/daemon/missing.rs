@@ -2,7 +2,7 @@
 //! be missing until somebody starts the daemon again.
 //!
 //! Invariants:
-//! - Only what could not be opened or read, was not in its place (`paths`), or is another node's (`admission`), is tried again. A disk that fails afterwards
+//! - Only what could not be opened or read, was not in its place (`paths`), or is another node's (`admission`) or cluster's, is tried again. A disk that fails afterwards
 //!   is left to `reopen`.
 //! - One that was removed meanwhile, or added by hand, is left alone.
 //! - Until it can be opened it counts as failed, not as being opened: the node is ready without it. The cluster is not told so
@@ -66,7 +66,8 @@ impl Daemon {
                         Err(
                             error @ (DiskError::Open(_)
                             | DiskError::Io { .. }
-                            | DiskError::NotGiven { .. }),
+                            | DiskError::NotGiven { .. }
+                            | DiskError::OtherCluster { .. }),
                         ) => error,
                         Err(error) => {
                             tracing::error!(%error, "cannot serve a disk");

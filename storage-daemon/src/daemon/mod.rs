@@ -16,6 +16,7 @@ mod reopen;
 pub mod simulated;
 #[cfg(test)]
 pub(crate) mod tests;
+mod unserved;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -246,13 +247,15 @@ impl Daemon {
     /// Begins to serve every disk of the command line and of the node file.
     pub async fn serve_all(self: &Arc<Self>) {
         {
+            let listed = self.follow_renamed_devices().await;
             let mut file = self.file.lock().await;
-            file.retain_served(&self.config.disks);
-            for path in &self.config.disks {
+            file.retain_served(&listed);
+            for path in &listed {
                 file.disk(path, self.config.data_listen, false);
             }
         }
         self.recognize().await;
+        self.assume_cluster_of_disks().await;
         self.file.lock().await.save_if_possible();
         for path in self.paths().await {
             let daemon = Arc::clone(self);
@@ -260,6 +263,7 @@ impl Daemon {
         }
         tokio::spawn(Arc::clone(self).reopen_failed_disks(reopen::PAUSE));
         tokio::spawn(Arc::clone(self).watch_host_files());
+        tokio::spawn(Arc::clone(self).report_unserved());
         let daemon = Arc::clone(self);
         tokio::spawn(async move { daemon.refuse_foreign_disks().await });
     }
@@ -380,7 +384,7 @@ impl Daemon {
 
     /// Disks are served before the metadata members answer; one that turns out to belong to another
     /// cluster is stopped. Those that are still being opened then look themselves.
-    async fn refuse_foreign_disks(&self) {
+    async fn refuse_foreign_disks(self: &Arc<Self>) {
         self.cluster().await;
         let slots = self.disks.lock().await.clone();
         for (path, slot) in slots {
@@ -388,8 +392,12 @@ impl Daemon {
             let state = handle.state().borrow().clone();
             if let DiskState::Serving { identity, .. } = state {
                 let refused = self.refuse_if_foreign(&path, &handle, identity.cluster);
-                if let Err(error) = refused.await {
-                    tracing::error!(%error, "cannot serve a disk");
+                if refused.await.is_err() {
+                    // It is served once it has been erased.
+                    let daemon = Arc::clone(self);
+                    tokio::spawn(
+                        async move { daemon.serve_when_there(&path, missing::PAUSE).await },
+                    );
                 }
             }
         }

@@ -5,7 +5,8 @@
 //!   under the node file's lock before any write.
 //! - Of several copies present at startup, the newest is served. An outdated copy is never accepted
 //!   at another path, because it would silently lack acknowledged writes.
-//! - A command-line path means whichever disk is there. An added path means the disk that was
+//! - A command-line path means whichever disk is there. If none is, it means a disk of the last
+//!   run that has another device name now. An added path means the disk that was
 //!   added, which is searched for among similar devices. Errors never suggest formatting a device
 //!   that took its place.
 //! - The search for a missing disk reads each other device only once.
@@ -48,6 +49,44 @@ impl Slot {
 }
 
 impl Daemon {
+    /// The paths of the command line. One without a disk is replaced by the new name of a device
+    /// that the command line named in the last run.
+    pub(super) async fn follow_renamed_devices(&self) -> Vec<PathBuf> {
+        let mut listed = self.config.disks.clone();
+        let known = self.file.lock().await.disks().to_vec();
+        let looks = look_at(listed.clone()).await;
+        let is_listed = |disk| looks.iter().any(|(_, f)| f.is_some_and(|f| f.1 == disk));
+        let mut lost: Vec<_> = (known.iter())
+            .filter(|entry| !entry.added && !entry.disk.is_nil() && !is_listed(entry.disk))
+            .map(|entry| entry.disk)
+            .collect();
+        for (vacant, _) in looks.iter().filter(|(_, found)| found.is_none()) {
+            if lost.is_empty() {
+                break;
+            }
+            let mut devices = devices_like(vacant);
+            devices
+                .retain(|d| !listed.contains(d) && !known.iter().any(|e| e.added && e.path == *d));
+            let found = look_at(devices).await.into_iter();
+            let file = self.file.lock().await;
+            let copies = found.filter_map(|(device, found)| Some((found?, device)));
+            let newest = copies
+                .filter(|((generation, disk), _)| {
+                    lost.contains(disk) && !file.is_outdated(*disk, *generation)
+                })
+                .max();
+            let Some(((_, disk), device)) = newest else {
+                continue;
+            };
+            tracing::warn!(%disk, listed = %vacant.display(), path = %device.display(),
+                "a disk has another device name; serving it there");
+            lost.retain(|other| *other != disk);
+            listed.retain(|path| path != vacant);
+            listed.push(device);
+        }
+        listed
+    }
+
     /// Sees which disks are at the paths of the list, before any is served.
     pub(super) async fn recognize(&self) {
         let looks = look_at(self.paths().await).await;
@@ -266,10 +305,16 @@ pub(super) async fn identity(path: &Path) -> Result<(Superblock, Option<DiskSecr
 
 /// Which disk each path leads to, with the generation of its superblock. All are asked at once; one that does not answer is left out.
 async fn look_at(paths: Vec<PathBuf>) -> Vec<(PathBuf, Option<(u64, DiskId)>)> {
+    let found = superblocks(paths).await.into_iter();
+    let named = found.map(|(path, superblock)| (path, superblock.map(|s| (s.generation, s.disk))));
+    named.collect()
+}
+
+/// As [`look_at`], with the whole superblock.
+pub(super) async fn superblocks(paths: Vec<PathBuf>) -> Vec<(PathBuf, Option<Superblock>)> {
     let looks = paths.into_iter().map(|path| async move {
         let answer = tokio::time::timeout(LOOK_TIMEOUT, identity(&path)).await;
-        let disk = answer.ok()?.ok().map(|(s, _)| (s.generation, s.disk));
-        Some((path, disk))
+        Some((path, answer.ok()?.ok().map(|(superblock, _)| superblock)))
     });
     join_all(looks).await.into_iter().flatten().collect()
 }

@@ -360,3 +360,18 @@ async fn only_a_disk_that_a_volume_waits_for_skips_its_pause() {
     };
     assert_eq!(first, awaited);
 }
+
+#[tokio::test]
+async fn a_disk_of_the_command_line_is_followed_to_another_device_name() {
+    let (dir, path, mut daemon) = with_disk();
+    Arc::get_mut(&mut daemon).unwrap().config.disks = vec![path.clone()];
+    let listen = daemon.config.data_listen;
+    daemon.file.lock().await.disk(&path, listen, false);
+    daemon.serve_disk(&path).await.unwrap();
+    daemon.stop_all().await;
+    assert_eq!(daemon.follow_renamed_devices().await, [path.as_path()]);
+    let renamed = dir.path().join("disk-2");
+    std::fs::rename(&path, &renamed).unwrap();
+    std::fs::write(&path, [1; 1 << 16]).unwrap();
+    assert_eq!(daemon.follow_renamed_devices().await, [renamed]);
+}

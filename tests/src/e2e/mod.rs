@@ -28,7 +28,7 @@ pub use kubernetes::Kubernetes;
 pub use lost_writes::lose_writes;
 pub use nbd::{BlockNumber, NbdClient};
 pub use s3::S3Server;
-pub use s3_proxy::faulty_s3;
+pub use s3_proxy::{S3_ARCHIVED, faulty_s3};
 pub use sts::StsMock;
 pub use tls::{Authority, RestartedDaemon, wait_data_tls};
 pub use tools::{

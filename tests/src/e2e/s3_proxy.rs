@@ -7,6 +7,8 @@ use std::sync::Arc;
 use super::S3Server;
 
 const CREDENTIALS: [&str; 2] = ["x-amz-security-token:", "authorization:"];
+/// In place of a status: the response for an object in an archive storage class.
+pub const S3_ARCHIVED: u16 = 0;
 
 /// Serves on loopback until the test process ends, and returns its endpoint. `status_for` gets the
 /// head of each request in lower case; a request for which it returns a status is not forwarded.
@@ -48,9 +50,14 @@ fn serve(
     let mut body = vec![0; length.and_then(|n| n.parse().ok()).unwrap_or(0)];
     reader.read_exact(&mut body)?;
     if let Some(status) = status_for(&lower) {
+        let (status, body) = match status {
+            S3_ARCHIVED => (403, "<Error><Code>InvalidObjectState</Code></Error>"),
+            _ => (status, ""),
+        };
+        let length = body.len();
         return write!(
             client,
-            "HTTP/1.1 {status} \r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
+            "HTTP/1.1 {status} \r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"
         );
     }
     let mut server = TcpStream::connect(upstream)?;

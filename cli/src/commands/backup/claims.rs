@@ -41,6 +41,7 @@ struct BackupView {
     claim: String,
     cluster_id: String,
     volume_id: String,
+    snapshot_id: String,
     snapshot_unix_ms: u64,
     size_bytes: u64,
     /// Only with `--measure`.
@@ -142,6 +143,7 @@ fn view(backup: pb::BackupInfo, is_measured: bool) -> BackupView {
         claim: backup.claim,
         cluster_id: id_text(&backup.cluster_id),
         volume_id: id_text(&backup.volume_id),
+        snapshot_id: id_text(&backup.snapshot_id),
         snapshot_unix_ms: backup.snapshot_unix_ms,
         size_bytes: backup.size_bytes,
         data_bytes: is_measured.then_some(backup.data_bytes),

@@ -18,10 +18,9 @@ use ashlar_backup::{Location, Manifest, Progress, Repository, gc};
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 use serde::Serialize;
-use tokio::signal::unix::{SignalKind, signal};
 
 use super::Context;
-use crate::error::{CliError, Context as _, Result};
+use crate::error::{CliError, Result};
 use crate::output::{self, Column, Output, cell};
 use crate::{progress, size};
 
@@ -141,19 +140,6 @@ impl RepositoryArgs {
     async fn open(&self) -> Result<Repository> {
         Ok(self.location().open().await?)
     }
-}
-
-/// Catches SIGINT and SIGTERM from now on. The future completes at the first one.
-pub(super) fn termination() -> Result<impl Future<Output = ()>> {
-    let listen = |kind| signal(kind).context(|| "listen for signals".to_owned());
-    let mut interrupt = listen(SignalKind::interrupt())?;
-    let mut terminate = listen(SignalKind::terminate())?;
-    Ok(async move {
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-        }
-    })
 }
 
 /// A progress bar on standard error, if that is a terminal.
@@ -313,6 +299,12 @@ pub async fn run(command: &BackupCommand, context: &mut Context) -> Result<()> {
 async fn list(args: &RepositoryArgs, volume: Option<&str>, output: Output) -> Result<()> {
     let repository = args.open().await?;
     let (mut backups, damaged) = repository.backups().await?;
+    let volumes = backups
+        .iter()
+        .map(|m| (m.origin.volume_name.clone(), m.origin.volume_id));
+    let volumes = Vec::from_iter(std::collections::BTreeSet::from_iter(volumes));
+    let shared = volumes.windows(2).filter(|pair| pair[0].0 == pair[1].0);
+    let namesakes = Vec::from_iter(shared.map(|pair| &pair[0].0));
     if let Some(wanted) = volume {
         backups
             .retain(|m| m.origin.volume_name == wanted || m.origin.volume_id.to_string() == wanted);
@@ -330,7 +322,10 @@ async fn list(args: &RepositoryArgs, volume: Option<&str>, output: Output) -> Re
     output.list(&views, &header, |b| {
         vec![
             cell(&b.id),
-            cell(&b.volume),
+            match namesakes.contains(&&b.volume) {
+                true => cell(format!("{} ({})", b.volume, b.volume_id)),
+                false => cell(&b.volume),
+            },
             cell(&b.snapshot),
             cell(output::time(b.snapshot_unix_ms)),
             cell(size::format(b.size_bytes)),
@@ -467,10 +462,11 @@ async fn verify(ids: &[String], args: &RepositoryArgs, how: How, output: Output)
         view.bad_backups.len(),
         view.bad_backups.join(", ")
     ))
-    .hint(
-        "run `ashlar backup verify --delete-damaged`, back up each volume again to upload the \
+    .hint(match lines.iter().any(|line| line.contains("archive storage class")) {
+        true => "archived objects are intact: restore them in the bucket, and verify again",
+        false => "run `ashlar backup verify --delete-damaged`, back up each volume again to upload the \
          lost data, and delete the backups that remain corrupt",
-    ))
+    }))
 }
 
 #[derive(Serialize)]

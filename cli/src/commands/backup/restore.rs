@@ -9,11 +9,12 @@ use ashlar_platform::input::labels::Labels;
 use clap::Args;
 use serde::Serialize;
 
-use super::{Bar, RepositoryArgs, termination};
+use super::{Bar, RepositoryArgs};
 use crate::commands::Context;
 use crate::commands::volume::image::destination;
 use crate::error::{CliError, Result};
 use crate::output::Output;
+use crate::signals::termination;
 use crate::{output, size};
 
 /// Arguments of `backup restore`.
@@ -139,10 +140,19 @@ pub async fn run(args: &RestoreArgs, context: &mut Context) -> Result<()> {
         None => None,
         Some(name) => {
             let volume = context.metadata.volume(name).await?;
+            let origin = &manifest.origin;
+            let source = match origin.volume_id.as_bytes()[..] == volume.volume_id {
+                true => "its backup".to_owned(),
+                false => format!(
+                    "a backup of another volume, named {:?},",
+                    origin.volume_name
+                ),
+            };
             let doing = format!(
-                "overwrites volume {:?} with a backup; its data are lost unless a snapshot \
-                 contains them",
-                volume.name
+                "overwrites volume {:?} with {source} taken at {}; its data are lost unless a \
+                 snapshot contains them",
+                volume.name,
+                output::time(origin.snapshot_unix_ms)
             );
             crate::commands::confirm_that(&doing, &volume.name, args.yes)?;
             Some(volume)

@@ -7,15 +7,14 @@ use std::time::Duration;
 use ashlar_backup::Location;
 use ashlar_backup::worker::{Config, Worker, unique_name};
 use ashlar_platform::grpc::{ConnectOptions, FailoverClient};
-use ashlar_platform::input::duration;
 use ashlar_platform::observe::Observer;
 use ashlar_platform::telemetry::Telemetry;
 use clap::Args;
-use tokio::sync::oneshot;
 
-use super::{KEY_FILE_VARIABLE, termination};
+use super::KEY_FILE_VARIABLE;
 use crate::commands::Context;
 use crate::error::{CliError, Context as _, Result};
+use crate::signals::termination;
 
 /// Arguments of `backup worker`.
 #[derive(Args, Debug)]
@@ -43,7 +42,7 @@ pub struct WorkerArgs {
     fallback: bool,
     /// Read back all data of scheduled backups once in this time, a share after each run. With 0,
     /// check only that it exists
-    #[arg(long, value_name = "DURATION", env = "ASHLAR_BACKUP_VERIFY_PERIOD", default_value = "30d", value_parser = duration::seconds_at_least::<0>)]
+    #[arg(long, value_name = "DURATION", env = "ASHLAR_BACKUP_VERIFY_PERIOD", default_value = "30d", value_parser = ashlar_platform::unstable::period::<0, 3600>)]
     verify_period: u64,
     /// Serve /healthz, /readyz and process metrics on this address
     #[arg(long, value_name = "IP:PORT")]
@@ -77,7 +76,7 @@ pub async fn run(args: &WorkerArgs, context: &Context) -> Result<()> {
     let shutdown = async {
         tokio::select! {
             () = terminated => {}
-            () = stdin_closed(), if args.supervised.is_some() => {}
+            () = crate::signals::end_of_input(), if args.supervised.is_some() => {}
         }
     };
     Worker::new(client, config)
@@ -107,13 +106,4 @@ pub(in crate::commands) async fn serve_health(
     // Ready without a leader too: a rollout must not wait for the members' upgrade.
     observer.set_ready();
     Ok(Some(observer.serve(address).await.context(operation)?))
-}
-
-async fn stdin_closed() {
-    let (sender, closed) = oneshot::channel();
-    // A detached thread, because the runtime would wait for a blocking task at exit.
-    std::thread::spawn(move || {
-        sender.send(std::io::copy(&mut std::io::stdin(), &mut std::io::sink()))
-    });
-    let _ = closed.await;
 }

@@ -105,6 +105,7 @@ pub async fn show(context: &mut Context) -> Result<()> {
             let state = match replica.state() {
                 pb::ReplicaState::InSync if disk.is_some_and(|disk| disk.alive) => continue,
                 pb::ReplicaState::InSync => "offline",
+                _ if !disk.is_some_and(|disk| disk.alive) => state_name(pb::ReplicaState::Stale),
                 state => state_name(state),
             };
             let info = infos.get(&(replica.disk_id.clone(), volume.volume_id.clone()));

@@ -72,7 +72,7 @@ impl Runner {
         })
     }
 
-    /// Waits for the running commands. A terminal has sent them the Ctrl-C too, and they clean up.
+    /// Waits for the running commands. After a Ctrl-C, which they get too, they clean up.
     pub async fn finish(self) {
         if self.actions.running() > 0 {
             terminal::warn("waiting for running commands; press Ctrl-C again to exit now");

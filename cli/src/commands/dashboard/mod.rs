@@ -24,6 +24,7 @@ use tonic::Status;
 use super::Context;
 use crate::client::Metadata;
 use crate::error::{CliError, Context as _, Kind, Result};
+use crate::signals::{end_of_input, termination};
 
 /// Questions of the page that may wait.
 const QUESTIONS_MAX: usize = 64;
@@ -99,10 +100,11 @@ pub async fn run(args: &DashboardArgs, mut context: Context) -> Result<()> {
         actions_url: runner.as_ref().map(|_| url(&actions_token)),
     };
     let sentence = ashlar_cli::dashboard_invitation(&view.url, view.actions_url.as_deref());
+    let terminated = termination()?;
     context.output.done(&view, &sentence)?;
     let timeout = context.metadata.timeout();
     tokio::select! {
-        _ = tokio::signal::ctrl_c() => {}
+        () = terminated => {}
         () = end_of_input(), if args.until_eof => {}
         ended = serving => ended.context(listening)?,
         ended = Box::pin(answer(questions, &context.metadata, timeout)) => ended?,
@@ -111,16 +113,6 @@ pub async fn run(args: &DashboardArgs, mut context: Context) -> Result<()> {
         runner.finish().await;
     }
     Ok(())
-}
-
-async fn end_of_input() {
-    let (open, closed) = oneshot::channel::<()>();
-    // A blocking task would keep the runtime from shutting down.
-    std::thread::spawn(move || {
-        let _ = io::copy(&mut io::stdin(), &mut io::sink());
-        drop(open);
-    });
-    let _ = closed.await;
 }
 
 /// The bound address, and a future that serves it until it is dropped.

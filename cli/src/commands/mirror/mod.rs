@@ -6,7 +6,7 @@ pub mod worker;
 
 use std::time::Duration;
 
-use ashlar_platform::input::{duration, size::rate_argument};
+use ashlar_platform::input::size::rate_argument;
 use ashlar_platform::os::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
 use clap::{Args, Subcommand};
@@ -73,7 +73,7 @@ pub struct EnableArgs {
     #[arg(long = "volume", value_name = "VOLUME")]
     volumes: Vec<String>,
     /// Take a point this often, such as 30s or 1h [default for a new mirror: 5m]
-    #[arg(long, value_name = "DURATION", value_parser = duration::seconds_at_least::<1>)]
+    #[arg(long, value_name = "DURATION", value_parser = ashlar_platform::unstable::period::<1, 60>)]
     interval: Option<u64>,
     /// Limit the compressed data on the link, such as 50MiB/s; 0 removes the limit
     #[arg(long, value_name = "RATE", value_parser = rate)]

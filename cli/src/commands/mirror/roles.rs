@@ -35,8 +35,13 @@ impl Target {
         is_done: impl Fn(&pb::Mirror) -> bool,
     ) -> Result<pb::Mirror> {
         let (began, mut reported) = (Instant::now(), String::new());
+        let mut id = None;
         loop {
             let mirror = find(&self.name, context).await?;
+            if *id.get_or_insert_with(|| mirror.mirror_id.clone()) != mirror.mirror_id {
+                let message = format!("mirror {} was disabled while waiting for {what}", self.name);
+                return Err(CliError::conflict(message));
+            }
             if is_done(&mirror) {
                 return Ok(mirror);
             }

@@ -12,9 +12,9 @@ use clap::Args;
 use tokio::net::TcpListener;
 
 use crate::commands::Context;
-use crate::commands::backup::termination;
 use crate::commands::backup::worker::{daemon_client, serve_health};
 use crate::error::{CliError, Context as _, Result};
+use crate::signals::termination;
 
 /// A point's snapshots can take longer than the default attempt.
 const POLICY: RetryPolicy = RetryPolicy {

@@ -243,7 +243,7 @@ async fn finish(
     begun: &str,
 ) -> Result<()> {
     if wait.wait {
-        volume = wait_in_sync(&mut context.metadata, &volume.name.clone(), wait).await?;
+        volume = wait_in_sync(&mut context.metadata, &volume, wait).await?;
     }
     let view = changed(&volume);
     let sentence = if wait.wait {

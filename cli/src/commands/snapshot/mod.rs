@@ -53,6 +53,15 @@ pub enum SnapshotCommand {
     },
     /// Revert a detached volume to one of its snapshots
     Revert(revert::RevertArgs),
+    /// Revert a volume whose lock was abandoned, as the child of the metadata leader
+    #[command(hide = true)]
+    EndAbandoned {
+        /// Revert to this snapshot
+        snapshot: String,
+        /// Take over only the lock with this epoch
+        #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+        lock_epoch: u64,
+    },
     /// Delete snapshots. Space is reclaimed in the background; data that clones reference is kept
     Delete(DeleteArgs),
 }
@@ -184,6 +193,10 @@ pub async fn run(command: &SnapshotCommand, context: &mut Context) -> Result<()>
         SnapshotCommand::Extents { snapshot } => diff::extents(snapshot, context).await,
         SnapshotCommand::Diff { base, snapshot } => diff::diff(base, snapshot, context).await,
         SnapshotCommand::Revert(args) => revert::run(args, context).await,
+        SnapshotCommand::EndAbandoned {
+            snapshot,
+            lock_epoch,
+        } => revert::end_abandoned(snapshot, *lock_epoch, context).await,
         SnapshotCommand::Delete(args) => delete(args, context).await,
     }
 }

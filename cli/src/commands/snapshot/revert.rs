@@ -6,8 +6,9 @@ use clap::Args;
 use serde::Serialize;
 
 use crate::commands::Context;
-use crate::commands::backup::{Bar, termination};
+use crate::commands::backup::Bar;
 use crate::error::{CliError, Result};
+use crate::signals::termination;
 use crate::size;
 
 /// Arguments of `snapshot revert`.
@@ -76,4 +77,16 @@ pub async fn run(args: &RevertArgs, context: &mut Context) -> Result<()> {
         size::format(done.bytes)
     );
     context.output.done(&view, &sentence)
+}
+
+/// Runs `snapshot end-abandoned`, which exits at once when its standard input closes.
+pub async fn end_abandoned(snapshot: &str, lock_epoch: u64, context: &mut Context) -> Result<()> {
+    let snapshot = context.metadata.snapshot(snapshot).await?;
+    let cluster = context.metadata.for_backup();
+    let ended =
+        ashlar_backup::unstable::end_abandoned(&cluster, &snapshot, lock_epoch, termination()?);
+    tokio::select! {
+        ended = Box::pin(ended) => Ok(ended?),
+        () = crate::signals::end_of_input() => Err(CliError::error("the metadata member has stopped")),
+    }
 }

@@ -170,7 +170,7 @@ pub async fn flatten(args: &FlattenArgs, context: &mut Context) -> Result<()> {
         .call(&doing, request, async |mut c, q| c.flatten_volume(q).await)
         .await?;
     if args.wait {
-        volume = wait_independent(args, context).await?;
+        volume = wait_independent(args, &output::id_text(&volume.volume_id), context).await?;
     }
     let view = FlattenedView {
         id: output::id_text(&volume.volume_id),
@@ -194,12 +194,16 @@ pub async fn flatten(args: &FlattenArgs, context: &mut Context) -> Result<()> {
     context.output.done(&view, &sentence)
 }
 
-async fn wait_independent(args: &FlattenArgs, context: &mut Context) -> Result<pb::Volume> {
+async fn wait_independent(
+    args: &FlattenArgs,
+    id: &str,
+    context: &mut Context,
+) -> Result<pb::Volume> {
     let deadline = Instant::now() + Duration::from_secs(args.wait_timeout);
     let bar = progress::bar(&args.volume, progress::STEPS);
     let mut most = 1;
     loop {
-        let volume = context.metadata.volume(&args.volume).await?;
+        let volume = context.metadata.volume(id).await?;
         let Some(flatten) = volume.flatten.filter(|_| volume.parent.is_some()) else {
             bar.finish_and_clear();
             return Ok(volume);

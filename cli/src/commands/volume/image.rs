@@ -2,17 +2,23 @@
 
 use std::path::Path;
 
-use ashlar_backup::image::{self, Checksum, Destination, Image, ImportSource};
+use ashlar_backup::image::{self, Destination, Image, ImportSource};
 use ashlar_backup::restore::NewVolume;
 use ashlar_platform::input::labels::Labels;
 use clap::Args;
 use serde::Serialize;
 
 use super::VolumeView;
-use crate::commands::backup::{Bar, termination};
+use crate::commands::backup::Bar;
 use crate::commands::{Context, pool};
 use crate::error::{CliError, Kind, Result};
+use crate::signals::termination;
 use crate::size;
+
+/// File name extensions that promise something else than a raw image.
+const OTHER_FORMATS: [&str; 12] = [
+    "qcow2", "qcow", "qed", "vmdk", "vdi", "vhd", "vhdx", "ova", "gz", "xz", "zst", "bz2",
+];
 
 /// Arguments of `volume import`.
 #[derive(Args, Debug)]
@@ -42,9 +48,10 @@ pub struct ImportArgs {
     /// can name any file or URL
     #[arg(long, conflicts_with = "raw")]
     follow_references: bool,
-    /// Fail unless the source, before decompression, has this checksum: sha256:HEX or sha512:HEX
-    #[arg(long, value_name = "ALGORITHM:HEX")]
-    checksum: Option<Checksum>,
+    /// Fail unless the source, before decompression, has this checksum: a SHA-256 or SHA-512 digest,
+    /// or the path or URL of a list such as SHA256SUMS
+    #[arg(long, value_name = "DIGEST|LIST")]
+    checksum: Option<String>,
 }
 
 /// Arguments of `volume export`.
@@ -52,7 +59,7 @@ pub struct ImportArgs {
 pub struct ExportArgs {
     /// Select the volume by name or ID
     volume: String,
-    /// Write to this file, unmounted device or NBD URL
+    /// Write a raw image to this file, unmounted device or NBD URL
     destination: String,
     /// Export this snapshot of the volume instead of its current data
     #[arg(long)]
@@ -75,7 +82,10 @@ pub async fn import(args: &ImportArgs, context: &mut Context) -> Result<()> {
     let mut source = ImportSource::new(&args.source);
     source.raw = args.raw;
     source.follow_references = args.follow_references;
-    source.checksum = args.checksum.clone();
+    if let Some(checksum) = &args.checksum {
+        let found = ashlar_backup::unstable::find_checksum(checksum, &args.source);
+        source.checksum = Some(Box::pin(found).await?);
+    }
     // Otherwise the conflict would show only after a download.
     match context.metadata.volume(&args.name).await {
         Ok(volume) if volume.name == args.name => {
@@ -145,7 +155,7 @@ pub async fn export(args: &ExportArgs, context: &mut Context) -> Result<()> {
     };
     let size = size::format(view.size_bytes);
     let sentence = format!(
-        "exported volume {} ({size}) to {}",
+        "exported volume {} ({size}) to {} as a raw image",
         view.volume, view.destination
     );
     context.output.done(&view, &sentence)
@@ -160,6 +170,12 @@ pub(in crate::commands) async fn destination(
             "cannot export to standard output; name a file",
         ));
     }
+    let extension = Path::new(location).extension().unwrap_or_default();
+    let is_misnamed = (OTHER_FORMATS.iter()).any(|other| extension.eq_ignore_ascii_case(other));
+    if is_misnamed {
+        let warning = format!("{location} will hold a raw image, whatever its name says");
+        ashlar_platform::terminal::warn(&warning);
+    }
     // A mistyped device name must not become a file in /dev.
     let is_device = location.starts_with("/dev/") && !location.starts_with("/dev/shm/");
     if !location.contains("://") && !is_device && Path::new(location).symlink_metadata().is_err() {
@@ -171,5 +187,19 @@ pub(in crate::commands) async fn destination(
                 .hint("add --overwrite to allow that"),
         );
     }
-    Ok(Destination::Existing(Image::open(location, true).await?))
+    let image = Image::open(location, true).await?;
+    match image.check_raw().await {
+        Ok(()) => {}
+        Err(other) if is_misnamed => {
+            return Err(
+                CliError::conflict(format!("cannot overwrite {location}: {other}"))
+                    .hint("write a new file, and convert it with `qemu-img convert`"),
+            );
+        }
+        // It may be an earlier export of a volume that holds such an image.
+        Err(other) => {
+            ashlar_platform::terminal::warn(&format!("{location} becomes a raw image: {other}"));
+        }
+    }
+    Ok(Destination::Existing(image))
 }

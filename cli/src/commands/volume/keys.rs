@@ -14,10 +14,11 @@ use futures::FutureExt as _;
 use serde::Serialize;
 
 use super::luks::{self, Key};
-use crate::commands::backup::{KEY_FILE_VARIABLE, termination};
+use crate::commands::backup::KEY_FILE_VARIABLE;
 use crate::commands::{Context, trash};
 use crate::error::{CliError, Result};
 use crate::output::{Column, cell};
+use crate::signals::termination;
 
 /// Arguments of `ashlar volume keys`.
 #[derive(Args, Debug)]

@@ -124,7 +124,7 @@ pub async fn migrate(args: &MigrateArgs, context: &mut Context) -> Result<()> {
         .call(&doing, request, async |mut c, q| c.migrate_volume(q).await)
         .await?;
     if args.wait {
-        volume = wait_arrived(args, context).await?;
+        volume = wait_arrived(args, &output::id_text(&volume.volume_id), context).await?;
     }
     let view = SentView {
         id: output::id_text(&volume.volume_id),
@@ -143,12 +143,12 @@ pub async fn migrate(args: &MigrateArgs, context: &mut Context) -> Result<()> {
     context.output.done(&view, &sentence)
 }
 
-async fn wait_arrived(args: &MigrateArgs, context: &mut Context) -> Result<pb::Volume> {
+async fn wait_arrived(args: &MigrateArgs, id: &str, context: &mut Context) -> Result<pb::Volume> {
     let deadline = Instant::now() + Duration::from_secs(args.wait_timeout);
     let bar = progress::bar(&args.volume, progress::STEPS);
     let (mut most, mut told) = (1, false);
     loop {
-        let volume = context.metadata.volume(&args.volume).await?;
+        let volume = context.metadata.volume(id).await?;
         let Some(migration) = MigrationView::towards(&args.to, &volume)? else {
             bar.finish_and_clear();
             return Ok(volume);

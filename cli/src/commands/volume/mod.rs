@@ -204,7 +204,7 @@ async fn create(args: &CreateArgs, context: &mut Context) -> Result<()> {
         .call(&doing, request, async |mut c, q| c.create_volume(q).await)
         .await?;
     if args.wait.wait {
-        volume = wait_in_sync(&mut context.metadata, &args.name, args.wait).await?;
+        volume = wait_in_sync(&mut context.metadata, &volume, args.wait).await?;
     }
     let view = VolumeView::new(&volume);
     let sentence = format!(

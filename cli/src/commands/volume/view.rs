@@ -71,7 +71,7 @@ pub struct VolumeView {
     /// The migration in progress, if any.
     migration: Option<MigrationView>,
     /// `ok`, `degraded` (redundancy is missing), `waiting` (I/O waits), `unknown` (a new leader
-    /// awaits heartbeats) or `restoring` (unusable until a backup restore completes).
+    /// awaits heartbeats), or `restoring` or `reverting` (unusable until that completes).
     health: &'static str,
     /// Names the faulty part.
     health_reason: Option<String>,
@@ -127,9 +127,10 @@ impl VolumeView {
             used_bytes: volume.used_bytes,
             pool: volume.pool.clone(),
             migration: MigrationView::of(volume),
-            health: match is_restoring(volume) {
-                true => "restoring",
-                false => status(volume).name(),
+            health: match status(volume) {
+                _ if is_restoring(volume) => "restoring",
+                pb::VolumeStatus::Ok if volume.reverting.is_some() => "reverting",
+                status => status.name(),
             },
             health_reason: reason.filter(|reason| !reason.is_empty()),
             replicas: volume.replicas,

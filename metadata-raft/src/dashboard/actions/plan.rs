@@ -1,6 +1,9 @@
 //! The plan of an action: its command, what it destroys, and whether Kubernetes owns the setting.
 //!
-//! Invariant: a plan is made from the cluster's views, never from what the page says about them.
+//! Invariants:
+//! - A plan is made from the cluster's views, never from what the page says about them.
+//! - A command that destroys data names its volume and snapshot by id, so the confirmation does not
+//!   pass to a new one of the same name.
 
 use ashlar_platform::grpc::Caller;
 use ashlar_proto::rpc::metadata as pb;
@@ -41,6 +44,13 @@ struct Volume {
     kind: String,
     claim: Option<String>,
     replicas: Vec<view::Replica>,
+    snapshots: Vec<Named>,
+}
+
+#[derive(Deserialize)]
+struct Named {
+    id: String,
+    name: String,
 }
 
 /// The cluster's views, as a caller may see them.
@@ -85,8 +95,14 @@ impl Plan {
             plan.judge_volume(&volume, &values)?;
             // The CLI takes a name that looks like an id for one.
             let is_like_id = uuid::Uuid::parse_str(&volume.name).is_ok();
-            let name = if is_like_id { volume.id } else { volume.name };
+            let is_bound = is_like_id || plan.destroys.is_some();
+            let name = if is_bound { volume.id } else { volume.name };
             values.insert("volume".to_owned(), name);
+            if let Some(snapshot) = values.get_mut("snapshot")
+                && let Some(found) = volume.snapshots.iter().find(|s| s.name == *snapshot)
+            {
+                snapshot.clone_from(&found.id);
+            }
         }
         if let Some(name) = values.get("schedule") {
             plan.judge_schedule(&views.schedule(name).await?, &values);

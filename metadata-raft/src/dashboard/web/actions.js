@@ -86,6 +86,7 @@ export function openAction(catalog, opener, changed) {
   const [given, defaults] = [data("data-given"), data("data-defaults")];
   const spec = catalog.forms.find((form) => form.action === action);
   if (!spec) throw new Error(`the server has no action ${action}`);
+  const volumeId = given.volume && byId("view").querySelector("[data-volume-id]")?.getAttribute("data-volume-id");
 
   const rows = spec.fields.map((field) => fieldRow(field, given[field.name], defaults[field.name]));
   const shown = h("div", { id: "plan", "aria-live": "polite" });
@@ -131,6 +132,10 @@ export function openAction(catalog, opener, changed) {
       /** @type {Plan} */
       const plan = await (await send(`actions/plan/${action}?${new URLSearchParams(values)}`)).json();
       if (mine !== round) return;
+      // A destructive command names its volume by id.
+      if (volumeId && plan.destroys && !plan.command.includes(volumeId)) {
+        throw new Error("The volume on this page is gone, and another one has its name. Reload the page.");
+      }
       planned = { plan, values };
       showPlan(plan);
       updateButton();

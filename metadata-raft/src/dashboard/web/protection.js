@@ -105,7 +105,7 @@ export const schedules = {
 export function backupTable({ backups, problem }, none, volume) {
   const rows = (backups ?? []).map(({ id: backup, ...b }) => [
     backup,
-    [b.volume, soft(b.claim)],
+    [b.volume_gone ? `${b.volume} (deleted, or of another cluster)` : b.volume, soft(b.claim)],
     bytes(b.size_bytes),
     date(b.snapshot_unix_ms),
     b.schedule ?? "–",

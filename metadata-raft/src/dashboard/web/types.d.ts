@@ -135,6 +135,8 @@ export interface Snapshot {
 export interface Backup {
   id: string;
   volume: string;
+  volume_id: string;
+  volume_gone: boolean;
   claim: string | null;
   size_bytes: number;
   snapshot_unix_ms: number;

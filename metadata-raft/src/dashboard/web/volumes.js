@@ -135,7 +135,7 @@ export const volume = {
         h("p", {}, `Pods: ${v.pods ? v.pods.join(", ") || "None" : "Not reported"}`),
         h("p", {}, `Attached to: ${v.attached_to.join(", ") || "None"}`),
         h("p", {}, `${bytes(v.size_bytes)} in pool ${v.pool}; ${bytes(v.used_bytes)} used by all replicas`),
-        h("div", {}, tags(v.labels)),
+        h("div", { "data-volume-id": v.id }, tags(v.labels)),
         !isGone && volumeActions(v),
         v.kind === "trashed" && buttons(action("Restore", "trash-restore", { id: v.id })),
       ),
@@ -148,7 +148,7 @@ export const volume = {
       replicaPicture(v, nodes),
       snapshotTable("Snapshots, newest first", v.snapshots, !isGone),
       backupTable(
-        { backups: backups?.filter((backup) => backup.volume === v.name) ?? null, problem },
+        { backups: backups?.filter((backup) => backup.volume_id === v.id) ?? null, problem },
         "None among the newest 500.",
         isGone ? undefined : v.name,
       ),

@@ -15,6 +15,7 @@ pub(crate) mod client_trouble;
 pub mod data_paths;
 pub(crate) mod hosts;
 pub(crate) mod layers;
+pub(crate) mod locks;
 pub(crate) mod node_identity;
 pub(crate) mod outages;
 pub(crate) mod replica_gc;
@@ -25,6 +26,7 @@ mod scripted;
 pub(crate) mod tests;
 pub(crate) mod ticket_reports;
 pub(crate) mod unknown_replicas;
+mod unserved;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -133,6 +135,8 @@ pub struct Liveness {
     pub(crate) hosts: BTreeMap<NodeId, Host>,
     pub(crate) client_trouble: ClientTrouble,
     pub(crate) client_certificates: certificates::ClientCertificates,
+    pub(crate) locks: locks::Locks,
+    pub(crate) unserved: unserved::Unserved,
     pub(crate) outages: Outages,
     pub(crate) unknown_replicas: UnknownReplicas,
     #[cfg(test)]
@@ -448,6 +452,12 @@ pub struct View<'a> {
 }
 
 impl View<'_> {
+    /// The replicas that are being rebuilt. One on an offline disk is not, whatever its state.
+    pub(crate) fn rebuilding(&self) -> u32 {
+        let online = self.state.disks().filter(|disk| self.alive(disk.id));
+        online.map(|d| self.state.disk_use(d.id).rebuilding).sum()
+    }
+
     pub(crate) fn evidence(&self, disk: DiskId) -> Evidence {
         let paths = &self.liveness.data_paths;
         let is_reported = self.liveness.served.contains_key(&disk);

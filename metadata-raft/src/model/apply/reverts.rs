@@ -11,6 +11,8 @@
 //! - The data uses normal writes. The end restores the snapshot's format state, so that an empty
 //!   volume is not taken for corrupt.
 
+use std::sync::Arc;
+
 use ashlar_proto::ids::{ClientId, Epoch, SnapshotId, VolumeId};
 use ashlar_proto::labels::UNDO;
 
@@ -87,7 +89,11 @@ impl State {
         users.find(|_| !is_begun && !volume.is_restoring())
     }
 
-    fn check_may_revert_to(&self, volume: &Volume, snapshot: SnapshotId) -> Result<(), Refusal> {
+    pub(in crate::model) fn check_may_revert_to(
+        &self,
+        volume: &Volume,
+        snapshot: SnapshotId,
+    ) -> Result<(), Refusal> {
         self.check_no_points(&[snapshot])?;
         let name = &volume.name;
         let found = self.snapshots.get(snapshot).filter(|s| s.is_shown());
@@ -115,23 +121,38 @@ impl State {
         snapshot: SnapshotId,
     ) -> Response {
         let volume = self.require_volume(id)?.clone();
-        self.check_not_standby(&volume)?;
+        self.check_may_lock(&volume, snapshot)?;
+        let locked = match volume.reverting == Some(snapshot) && volume.holder.is_none() {
+            true => volume,
+            false => self.lock_for(&volume, snapshot)?,
+        };
+        // O6.
+        self.disown(id);
+        Ok(Answer::Volume(locked))
+    }
+
+    pub(in crate::model) fn check_may_lock(
+        &self,
+        volume: &Volume,
+        snapshot: SnapshotId,
+    ) -> Result<(), Refusal> {
+        self.check_not_standby(volume)?;
         let name = &volume.name;
         let is_restore = snapshot.is_nil() && self.supports(Feature::RestoreInPlace);
         if !is_restore {
-            self.check_may_revert_to(&volume, snapshot)?;
+            self.check_may_revert_to(volume, snapshot)?;
         }
         if volume.is_snapshot_pending() {
             return Err(busy(name));
         }
-        if let Some(user) = self.in_the_way(&volume) {
+        if let Some(user) = self.in_the_way(volume) {
             return Err(Refusal::precondition(format!(
                 "volume {name} is attached by {} and must be detached for a revert: {}",
                 user.client_name,
-                detach_text(&volume)
+                detach_text(volume)
             )));
         }
-        self.check_not_shared(&volume, "revert it")?;
+        self.check_not_shared(volume, "revert it")?;
         if !volume.publications.is_empty() {
             return Err(Refusal::precondition(format!(
                 "volume {name} is published to {} and cannot be reverted; unpublish it first \
@@ -139,17 +160,23 @@ impl State {
                 volume.published_to()
             )));
         }
-        if volume.reverting == Some(snapshot) && volume.holder.is_none() {
-            return Ok(Answer::Volume(volume));
-        }
+        Ok(())
+    }
+
+    /// Locks a volume that [`Self::check_may_lock`] has passed, and detaches its primary.
+    pub(in crate::model) fn lock_for(
+        &mut self,
+        volume: &Volume,
+        snapshot: SnapshotId,
+    ) -> Result<Arc<Volume>, Refusal> {
         // Whatever was begun is overwritten by this one.
-        let mut next = Volume::clone(&volume);
+        let mut next = volume.clone();
         next.reverting = Some(snapshot);
-        if is_restore {
+        if snapshot.is_nil() {
             // As for a new volume, the node finds out what the backup holds.
             next.format = None;
         }
-        Ok(Answer::Volume(self.commit(self.revoke_primary(next))?))
+        self.commit(self.revoke_primary(next))
     }
 
     pub(in crate::model) fn end_revert(
@@ -160,6 +187,7 @@ impl State {
         epoch: Epoch,
     ) -> Response {
         let volume = self.require_volume(id)?.clone();
+        self.check_owner(&volume, client)?;
         // Closing leaves the epoch as it is, and nobody wrote since.
         let closed = volume.holder.is_none() && volume.epoch == epoch;
         if !closed && !volume.is_current(client, epoch) {
@@ -181,6 +209,10 @@ impl State {
         if let Some(shown) = self.snapshots.get(snapshot) {
             next.format.clone_from(&shown.format);
         }
-        Ok(Answer::Volume(self.install(next)?))
+        let unlocked = self.install(next)?;
+        if let Some(before) = self.disown(id) {
+            self.delete_undo(before);
+        }
+        Ok(Answer::Volume(self.volume(id).cloned().unwrap_or(unlocked)))
     }
 }

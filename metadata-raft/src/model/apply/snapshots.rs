@@ -351,6 +351,13 @@ impl State {
                     self.revert_again(volume)
                 )));
             }
+            if self.is_undo_of_lock(volume.id, *id) {
+                return Err(Refusal::precondition(format!(
+                    "snapshot {}: it keeps the old contents of volume {}, which is being reverted \
+                     or restored; it is deleted when that ends",
+                    snapshot.name, volume.name
+                )));
+            }
             if self.has_clones(volume.id, snapshot.number) {
                 hidden.insert(*id);
                 continue;
@@ -414,6 +421,7 @@ impl State {
         next.hidden = true;
         next.reverting = None;
         self.commit(self.revoke_primary(next))?;
+        self.disown(volume.id);
         self.layers_generation += 1;
         Ok(())
     }

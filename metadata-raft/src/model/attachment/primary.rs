@@ -37,6 +37,7 @@ impl State {
         if purpose != Purpose::Revert || !self.is_mirror_owner(volume.id, open.client) {
             self.check_not_standby(volume)?;
             self.check_reverting(volume, purpose == Purpose::Revert)?;
+            self.check_owner(volume, open.client)?;
         }
         self.check_published_alone(volume, open.node)?;
         self.admit(volume, Event::Open, open)?;

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::unresponsive;
 use tonic::Code;
 
 use super::selection::select;
@@ -61,26 +62,43 @@ async fn snapshots(
         freeze_wait_seconds: freeze::WAIT_MAX.as_secs() as u32,
     };
     let before = ended_before(&cx.consensus.state(), schedule, &request, due_unix_ms);
-    if before.is_none() && !volumes.is_empty() {
-        take(cx, request).await?;
-    }
+    let outcome = match before {
+        None if !volumes.is_empty() => take(cx, request).await?.map_or(Ok(()), Err),
+        before => before.unwrap_or(Ok(())),
+    };
     retain(cx, schedule).await?;
-    before.unwrap_or(Ok(()))
+    outcome
 }
 
 /// Pause while a file system is being synced.
 const SYNC_PAUSE: Duration = Duration::from_millis(100);
 
-async fn take(cx: &Context, request: pb::CreateSnapshotsRequest) -> Result<(), String> {
-    let synced_by = Instant::now() + freeze::WAIT_MAX + TRY_PAUSE;
-    let mut tries = 1;
+/// Returns why some volumes were left out, if any were (J14).
+async fn take(
+    cx: &Context,
+    mut request: pb::CreateSnapshotsRequest,
+) -> Result<Option<String>, String> {
+    let mut synced_by = Instant::now() + freeze::WAIT_MAX + TRY_PAUSE;
+    let (mut tries, mut left_out, began) = (1, None::<String>, Instant::now());
     loop {
         let status = match create_snapshots(cx, request.clone()).await {
             Err(Fault::Status(status)) => status,
-            other => return other.map(drop).map_err(describe),
+            other => return other.map(|_| left_out).map_err(describe),
         };
+        let silent = unresponsive::of(&status);
+        let is_last_try = tries == TRIES || status.code() != Code::Aborted;
+        if is_last_try && (1..request.items.len()).contains(&silent.len()) {
+            (request.items).retain(|item| silent.iter().all(|id| item.volume_id != id.0));
+            let earlier = left_out.map(|why| why + "; ").unwrap_or_default();
+            (tries, left_out) = (1, Some(earlier + status.message()));
+            synced_by = Instant::now() + freeze::WAIT_MAX + TRY_PAUSE;
+            continue;
+        }
         let pause = match status.code() {
             Code::Unavailable if Instant::now() < synced_by => SYNC_PAUSE,
+            _ if unresponsive::is_busy(&status) && began.elapsed() < unresponsive::BUSY_WAIT => {
+                TRY_PAUSE / 4
+            }
             Code::Aborted if tries < TRIES => {
                 tracing::info!(%status, "retrying a scheduled snapshot");
                 tries += 1;

@@ -2,6 +2,7 @@
 
 pub(crate) mod evict;
 pub(crate) mod idle;
+pub(crate) mod locks;
 pub(crate) mod offline_rebuild;
 pub(crate) mod rebuild;
 pub(crate) mod relocate;

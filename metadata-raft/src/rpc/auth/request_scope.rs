@@ -6,7 +6,10 @@ use std::fmt;
 use ashlar_proto::disk_secret;
 use ashlar_proto::ids::{DiskId, NodeId, SnapshotId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
-use ashlar_proto::unstable::control::FinalizeRequest;
+use ashlar_proto::unstable::control::{
+    AcquireLockRequest, DiscardLockedRequest, FinalizeRequest, LockMode, RenewLockRequest,
+    ReportUnservedRequest,
+};
 
 use crate::model::{Departure, State, validate};
 use crate::rpc::convert::attacher;
@@ -221,6 +224,46 @@ impl Scoped for FinalizeRequest {
 
     fn scope(&self) -> Scope<'_> {
         Scope::changes(&self.request_id, Object::Level(self.feature_level))
+    }
+}
+
+impl Scoped for AcquireLockRequest {
+    const METHOD: &'static str = "ashlar.control.v1.Locks/AcquireLock";
+
+    fn scope(&self) -> Scope<'_> {
+        let volume = &self.volume_id;
+        let scope = Scope::changes(&self.request_id, Object::Volume(volume));
+        match self.mode() {
+            // All that a backup worker may do.
+            LockMode::Fill => scope,
+            _ => scope.by(Actor::Writer { volume }),
+        }
+    }
+}
+
+impl Scoped for RenewLockRequest {
+    const METHOD: &'static str = "ashlar.control.v1.Locks/RenewLock";
+
+    fn scope(&self) -> Scope<'_> {
+        let (volume, client) = (&self.volume_id, &self.client_id);
+        Scope::READS.by(Actor::Holder { volume, client })
+    }
+}
+
+impl Scoped for DiscardLockedRequest {
+    const METHOD: &'static str = "ashlar.control.v1.Locks/DiscardLocked";
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::changes(&self.request_id, Object::Volume(&self.volume_id))
+    }
+}
+
+impl Scoped for ReportUnservedRequest {
+    const METHOD: &'static str = "ashlar.control.v1.Disks/ReportUnserved";
+
+    fn scope(&self) -> Scope<'_> {
+        let name = &self.node_name;
+        Scope::READS.by(Actor::Registering { name, node: &[] })
     }
 }
 

@@ -55,7 +55,7 @@ pub(crate) async fn get_repairs(
     _: pb::GetRepairsRequest,
 ) -> Result<pb::Repairs, Fault> {
     cx.consensus.linearize().await?;
-    let rebuilding = cx.consensus.state().rebuilding();
+    let rebuilding = cx.with_view(|_, view| view.rebuilding());
     let repairs = cx.leader.relocations.last();
     Ok(pb::Repairs {
         rebuilding,

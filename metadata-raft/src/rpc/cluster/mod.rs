@@ -9,4 +9,5 @@ pub(crate) mod members;
 pub(crate) mod nodes;
 pub(crate) mod pools;
 pub(crate) mod recovery;
+pub(crate) mod unserved;
 pub(crate) mod upgrade;

@@ -4,6 +4,7 @@ use ashlar_platform::input::size;
 use ashlar_proto::access::BACKUP_SNAPSHOT_LABEL;
 use ashlar_proto::labels::UNDO;
 use ashlar_proto::unstable::settings::SNAPSHOT_SPACE_LIMIT;
+use ashlar_proto::unstable::unresponsive;
 use tonic::Status;
 
 use crate::leader::liveness::View;
@@ -40,11 +41,12 @@ fn check_volume(view: &View<'_>, volume: &Volume) -> Result<(), Status> {
     if used <= limit {
         return Ok(());
     }
-    Err(Status::resource_exhausted(format!(
+    let refusal = Status::resource_exhausted(format!(
         "volume {name} and its snapshots use {} per replica, which a new snapshot would retain, \
          but the limit is {}; delete snapshots, or raise the label {}",
         size::format(used),
         size::format(limit),
         SNAPSHOT_SPACE_LIMIT.label
-    )))
+    ));
+    Err(unresponsive::put(refusal, &[volume.id]))
 }

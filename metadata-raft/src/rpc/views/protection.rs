@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
+use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::metadata as pb;
 use serde::Deserialize;
 use tonic::Status;
@@ -107,8 +108,24 @@ pub(super) fn mirrors(cx: &Context) -> view::Mirrors {
     }
 }
 
+/// `view::Backups`, with the identity of each backup's volume.
+#[derive(Default, serde::Serialize)]
+pub(super) struct Backups {
+    backups: Option<Vec<Backup>>,
+    problem: Option<String>,
+}
+
+#[derive(serde::Serialize)]
+struct Backup {
+    #[serde(flatten)]
+    backup: view::Backup,
+    volume_id: String,
+    /// The volume is not in this cluster, so one with its name is another.
+    volume_gone: bool,
+}
+
 /// The last listing of the default repository. An old one is refreshed by a worker meanwhile.
-pub(super) fn backups(cx: &Context) -> Result<view::Backups, Status> {
+pub(super) fn backups(cx: &Context) -> Result<Backups, Status> {
     let last = || {
         cx.leader
             .backup_list
@@ -126,20 +143,28 @@ pub(super) fn backups(cx: &Context) -> Result<view::Backups, Status> {
         *last() = Some((Instant::now(), result));
     }
     let Some((_, result)) = last().clone() else {
-        return Ok(view::Backups::default());
+        return Ok(Backups::default());
     };
     let text = |text: String| Some(text).filter(|text| !text.is_empty());
-    let backups = result.backups.into_iter().map(|backup| view::Backup {
-        id: uuid::Uuid::from_slice(&backup.backup_id)
-            .unwrap_or_default()
-            .to_string(),
-        volume: backup.volume_name,
-        claim: text(backup.claim),
-        size_bytes: backup.size_bytes,
-        snapshot_unix_ms: backup.snapshot_unix_ms,
-        schedule: text(backup.schedule),
+    let state = cx.consensus.state();
+    let backups = result.backups.into_iter().map(|backup| {
+        let volume = VolumeId::from_slice(&backup.volume_id).unwrap_or_default();
+        Backup {
+            volume_id: volume.to_string(),
+            volume_gone: state.volume(volume).is_none_or(|volume| volume.hidden),
+            backup: view::Backup {
+                id: uuid::Uuid::from_slice(&backup.backup_id)
+                    .unwrap_or_default()
+                    .to_string(),
+                volume: backup.volume_name,
+                claim: text(backup.claim),
+                size_bytes: backup.size_bytes,
+                snapshot_unix_ms: backup.snapshot_unix_ms,
+                schedule: text(backup.schedule),
+            },
+        }
     });
-    Ok(view::Backups {
+    Ok(Backups {
         backups: Some(backups.collect()),
         problem: text(result.message),
     })

@@ -221,6 +221,10 @@ fn replica(scene: &Scene<'_>, volume: &Volume, disk: DiskId) -> view::Replica {
             (ReplicaState::InSync, state) => state,
         };
     }
+    // Nothing is rebuilt on a disk that is offline.
+    if worst == ReplicaState::Rebuilding && !scene.view.alive(disk) {
+        worst = ReplicaState::Stale;
+    }
     let known = scene.state.disk(disk);
     let node = known.and_then(|d| scene.state.node(d.node));
     let pace = scene.board.rebuild(disk, volume.id);
@@ -232,7 +236,7 @@ fn replica(scene: &Scene<'_>, volume: &Volume, disk: DiskId) -> view::Replica {
         groups,
         used_bytes: scene.view.replica_bytes(disk, volume.id),
         rebuild: pace
-            .filter(|_| worst != ReplicaState::InSync)
+            .filter(|_| worst != ReplicaState::InSync && scene.view.alive(disk))
             .and_then(|pace| progress(pace, volume)),
     }
 }

@@ -6,6 +6,7 @@ pub(crate) mod deletion;
 pub(crate) mod floors;
 pub(crate) mod force_promote;
 pub(crate) mod io_reports;
+pub(crate) mod locks;
 pub(crate) mod lookup;
 pub(crate) mod migrate;
 pub(crate) mod modify;

@@ -172,8 +172,10 @@ pub(super) fn run_serve(options: ServeArgs, volumes: Vec<VolumeSpec>) -> anyhow:
         .as_deref()
         .map(lock_state_dir)
         .transpose()?;
+    let binding = ashlar_platform::unstable::ClusterBinding::of(&options.metadata);
     if let Some(directory) = &options.state_dir {
         ashlar_platform::grpc::remember_addresses_in(directory);
+        binding.remember_in(directory, false)?;
     }
     let tls = options.security.open()?;
     // A node-specific certificate supplies the default for --node.

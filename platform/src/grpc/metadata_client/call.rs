@@ -10,11 +10,13 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use tokio::time::{Instant, Sleep, sleep_until};
+use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use super::schedule::{Schedule, Step};
 use super::{CallError, FailoverClient, RetryLimit, RetryPolicy};
+use crate::grpc::cluster_id::Responder;
 
 /// Failed rounds after which a call without a limit logs one warning.
 const WARN_AFTER_ROUNDS: u32 = 10;
@@ -23,8 +25,12 @@ const WARN_AFTER_ROUNDS: u32 = 10;
 pub(super) trait Attempts {
     fn start(&mut self, member: usize, channel: Channel);
     fn cancel(&mut self, member: usize);
-    /// Pending also if the member has no attempt in flight.
-    fn poll(&mut self, member: usize, context: &mut Context<'_>) -> Poll<Result<(), Status>>;
+    /// Returns the headers of a response. Pending also if the member has no attempt in flight.
+    fn poll(
+        &mut self,
+        member: usize,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<MetadataMap, Status>>;
 }
 
 pub(super) struct TypedAttempts<S, F, T> {
@@ -63,14 +69,19 @@ where
         self.in_flight[member] = None;
     }
 
-    fn poll(&mut self, member: usize, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
+    fn poll(
+        &mut self,
+        member: usize,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<MetadataMap, Status>> {
         let Some(Some(attempt)) = self.in_flight.get_mut(member) else {
             return Poll::Pending;
         };
         let result = ready!(attempt.as_mut().poll(context));
         self.cancel(member);
-        self.response = Some(result?.into_inner());
-        Poll::Ready(Ok(()))
+        let (headers, message, _) = result?.into_parts();
+        self.response = Some(message);
+        Poll::Ready(Ok(headers))
     }
 }
 
@@ -111,12 +122,19 @@ impl<'a> Call<'a> {
         loop {
             // Responses come before timeouts: a task that was scheduled late must not discard one.
             for member in 0..client.addresses().len() {
-                match attempts.poll(member, context) {
-                    Poll::Pending => {}
-                    Poll::Ready(Ok(())) => {
-                        client.prefer(member);
-                        return Poll::Ready(Ok(()));
+                let checked = attempts.poll(member, context).map(|outcome| {
+                    let responder = client.0.binding.check(outcome.as_ref())?;
+                    // The own cluster may return at the other addresses (I2).
+                    let step = usize::from(responder == Responder::WithoutId);
+                    let next = (member + step) % client.addresses().len();
+                    if outcome.is_ok() || step > 0 {
+                        client.prefer(next);
                     }
+                    outcome.map(drop)
+                });
+                match checked {
+                    Poll::Pending => {}
+                    Poll::Ready(Ok(())) => return Poll::Ready(Ok(())),
                     Poll::Ready(Err(status)) if (self.policy.is_retryable)(&status) => {
                         self.failed(member, status);
                     }

@@ -8,6 +8,7 @@
 //!   so that the cluster applies it once.
 //! - A rejected certificate ends a call only if a majority of the members rejects it. One member
 //!   with a wrong clock or an outdated CA must not lock clients out.
+//! - No call reaches another cluster, and no response of one is returned (`cluster_id`).
 //! - Each reconnect resolves the member's name again, because a rescheduled member has a new IP
 //!   address. Without DNS, it uses the last address.
 
@@ -16,19 +17,24 @@ mod policy;
 mod schedule;
 #[cfg(test)]
 mod tests;
+mod vote;
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use ashlar_proto::access::Role;
+use ashlar_proto::ids::ClusterId;
 use ashlar_proto::rpc::metadata::metadata_client::MetadataClient;
+use tokio::runtime::Handle;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
 
 use self::call::{Call, TypedAttempts};
 pub use self::policy::{ConnectOptions, RetryLimit, RetryPolicy, is_transient};
+use super::AuditUser;
 use super::client::{connect_lazy, member_endpoint};
+use super::cluster_id::{self, ClusterBinding};
 use crate::identity::Tls;
 
 /// The generated client of one member.
@@ -46,16 +52,22 @@ struct Shared {
     /// In the order of `addresses`.
     members: Vec<Member>,
     preferred: AtomicUsize,
+    binding: Arc<ClusterBinding>,
+    /// Runs the connections that have keepalive.
+    runtime: Option<Handle>,
+    /// The simulator supplied the only channel.
+    is_simulated: bool,
 }
 
 #[derive(Debug)]
 struct Member {
     endpoint: Endpoint,
-    channel: Mutex<Option<Channel>>,
+    /// With the cluster that its requests name.
+    channel: Mutex<Option<(Option<ClusterId>, Channel)>>,
 }
 
 impl Member {
-    fn channel(&self) -> MutexGuard<'_, Option<Channel>> {
+    fn channel(&self) -> MutexGuard<'_, Option<(Option<ClusterId>, Channel)>> {
         self.channel.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -111,8 +123,7 @@ impl FailoverClient {
         for address in addresses.iter().cloned() {
             let endpoint = member_endpoint(&address, options.connect_timeout, options.keepalive)
                 .map_err(|source| BadAddress { address, source })?;
-            let open = |_| connect_lazy(&endpoint, tls.as_ref(), Role::Metadata);
-            let channel = Mutex::new(options.keepalive.map(open));
+            let channel = Mutex::default();
             members.push(Member { endpoint, channel });
         }
         Ok(Self(Arc::new(Shared {
@@ -121,6 +132,9 @@ impl FailoverClient {
             addresses: addresses.to_vec(),
             members,
             preferred: AtomicUsize::new(0),
+            binding: ClusterBinding::of(addresses),
+            runtime: options.keepalive.map(|_| Handle::current()),
+            is_simulated: false,
         })))
     }
 
@@ -134,13 +148,16 @@ impl FailoverClient {
         assert!(options.keepalive.is_some());
         // Its pipes report every break, so they need no pings.
         let endpoint = Endpoint::from_static(ADDRESS);
-        let channel = Mutex::new(Some(open(&endpoint)));
+        let channel = Mutex::new(Some((None, open(&endpoint))));
         Self(Arc::new(Shared {
             tls: None,
             options,
             addresses: vec![ADDRESS.to_owned()],
             members: vec![Member { endpoint, channel }],
             preferred: AtomicUsize::new(0),
+            binding: ClusterBinding::of(&[]),
+            runtime: None,
+            is_simulated: true,
         }))
     }
 
@@ -221,9 +238,20 @@ impl FailoverClient {
     }
 
     fn channel(&self, member: usize) -> Channel {
-        let member = &self.0.members[member];
-        let open = || connect_lazy(&member.endpoint, self.tls(), Role::Metadata);
-        member.channel().get_or_insert_with(open).clone()
+        let (member, cluster) = (&self.0.members[member], self.0.binding.id());
+        let mut slot = member.channel();
+        if let Some((named, channel)) = &*slot
+            && (*named == cluster || self.0.is_simulated)
+        {
+            return channel.clone();
+        }
+        let tokens = AuditUser::own_product().into_iter();
+        let agent = Vec::from_iter(tokens.chain(cluster.map(cluster_id::product))).join(" ");
+        let named = cluster.and_then(|_| member.endpoint.clone().user_agent(agent).ok());
+        let _runtime = self.0.runtime.as_ref().map(Handle::enter);
+        let endpoint = named.as_ref().unwrap_or(&member.endpoint);
+        let channel = connect_lazy(endpoint, self.tls(), Role::Metadata);
+        slot.insert((cluster, channel)).1.clone()
     }
 
     fn stub(&self, channel: Channel) -> Stub {
@@ -236,6 +264,21 @@ impl FailoverClient {
 /// # Errors
 /// See [`FailoverClient::call`].
 pub async fn call_any_service<T, F>(
+    client: &FailoverClient,
+    policy: &RetryPolicy,
+    operation: &str,
+    send: impl FnMut(Channel) -> F,
+) -> Result<T, CallError>
+where
+    F: Future<Output = Result<Response<T>, Status>>,
+{
+    if client.0.binding.needs_vote() {
+        vote::identify(client, policy, operation).await?;
+    }
+    call_bound(client, policy, operation, send).await
+}
+
+async fn call_bound<T, F>(
     client: &FailoverClient,
     policy: &RetryPolicy,
     operation: &str,

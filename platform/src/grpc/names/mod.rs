@@ -15,7 +15,7 @@ mod tests;
 use std::collections::VecDeque;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 
 use tokio::net::TcpStream;
@@ -35,11 +35,16 @@ const PORT_DEFAULT: u16 = 80;
 static NAMES: Mutex<VecDeque<(String, Name)>> = Mutex::new(VecDeque::new());
 static FILES: LazyLock<Arc<Files>> = LazyLock::new(|| {
     let files = Arc::<Files>::default();
-    if let Some(directory) = std::env::var_os(DIRECTORY_VARIABLE).filter(|d| !d.is_empty()) {
-        files.add(Path::new(&directory));
+    if let Some(directory) = address_directory() {
+        files.add(&directory);
     }
     files
 });
+
+pub(super) fn address_directory() -> Option<PathBuf> {
+    let directory = std::env::var_os(DIRECTORY_VARIABLE)?;
+    (!directory.is_empty()).then(|| directory.into())
+}
 
 /// Loads the peers' last addresses from `directory`, and saves them there from now on. Nothing is
 /// written unless a peer has a host name. Failures are only logged.

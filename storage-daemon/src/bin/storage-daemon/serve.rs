@@ -235,6 +235,8 @@ async fn run(
     ashlar_platform::level::check_directory(&config.data_dir)?;
     let file = NodeFile::open(&config.data_dir)?;
     ashlar_platform::grpc::remember_addresses_in(&config.data_dir);
+    let binding = ashlar_platform::unstable::ClusterBinding::of(&config.metadata);
+    binding.remember_in(&config.data_dir, true)?;
     let metadata = Members::new(&config.metadata, config.tls.clone())?;
     let listener = TcpListener::bind(config.admin_listen)
         .await

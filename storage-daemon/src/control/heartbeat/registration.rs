@@ -59,7 +59,9 @@ impl Registration {
                 ..Self::default()
             };
         }
-        self.register_disks(reports, |report| {
+        let foreign = daemon.foreign_disks().await;
+        let own = reports.iter().filter(|r| !foreign.contains(&r.disk));
+        self.register_disks(Vec::from_iter(own), |report| {
             Arc::clone(daemon).register_disk(daemon.disk_request(report))
         })
         .await
@@ -99,7 +101,7 @@ impl Registration {
     /// Raft log entry.
     async fn register_disks<F>(
         &mut self,
-        reports: &[DiskReport],
+        reports: impl IntoIterator<Item = &DiskReport>,
         register: impl Fn(&DiskReport) -> F,
     ) -> Result<(), Status>
     where

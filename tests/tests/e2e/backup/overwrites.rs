@@ -161,12 +161,10 @@ impl World {
     }
 
     fn undo_snapshot(&self) -> String {
-        let advice = self.succeeds("volume explain v");
-        let mut words = advice.split([' ', '`', '\n']);
-        words
-            .find(|word| word.starts_with("undo-"))
-            .expect(&advice)
-            .to_owned()
+        let listed = self.succeeds("snapshot list v");
+        let mut words = listed.split_whitespace();
+        let undo = words.rfind(|word| word.starts_with("undo-"));
+        undo.expect(&listed).to_owned()
     }
 
     fn is_locked(&self) -> bool {

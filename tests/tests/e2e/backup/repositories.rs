@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use ashlar_tests::e2e::{
-    Cluster, ClusterSpec, Export, NbdClient, S3Server, binary, catch, faulty_s3, wait_until,
+    Cluster, ClusterSpec, Export, NbdClient, S3_ARCHIVED, S3Server, binary, catch, faulty_s3,
+    wait_until,
 };
 use serde_json::Value;
 
@@ -589,4 +590,65 @@ fn a_slow_uplink_carries_each_pack_once() {
     world.ok(&["create", "--volume", "one"]);
     world.ok(&["verify"]);
     assert_eq!(UPLOADS.load(Ordering::Relaxed), 1);
+}
+
+#[test]
+fn a_backup_does_not_depend_on_archived_objects() {
+    let cluster = Cluster::up(ClusterSpec {
+        members: 1,
+        daemons: 1,
+        ..ClusterSpec::default()
+    });
+    let Some(server) = S3Server::start(&cluster, "bucket") else {
+        return;
+    };
+    cluster.volume("one", "4MiB", 1);
+    let key = cluster.scratch("key");
+    std::fs::write(&key, [5; 32]).unwrap();
+    // The lifecycle rule takes the objects of the first backup, except the small ones.
+    let has_aged = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false));
+    let (large, is_archived) = (std::sync::Mutex::new(Vec::new()), has_aged.clone());
+    let endpoint = faulty_s3(&server, move |head| {
+        let (object, mut large) = (head.split(' ').nth(1)?, large.lock().unwrap());
+        if is_archived.load(Ordering::Relaxed) {
+            let is_read = head.starts_with("get ") && large.iter().any(|o| o == object);
+            return is_read.then_some(S3_ARCHIVED);
+        }
+        let bytes = head
+            .lines()
+            .find_map(|l| l.strip_prefix("content-length: "));
+        large.extend((bytes?.parse::<usize>().unwrap() >= MIB / 8).then(|| object.to_owned()));
+        None
+    });
+    let world = World {
+        cluster: &cluster,
+        url: "s3://bucket/ashlar".into(),
+        key,
+        environment: [
+            server.environment(),
+            vec![("AWS_ENDPOINT_URL".into(), endpoint)],
+        ]
+        .concat(),
+    };
+    let file = cluster.scratch("image");
+    let restore = [
+        "restore",
+        "--latest",
+        "one",
+        "--overwrite",
+        "--file",
+        file.to_str().unwrap(),
+    ];
+    for (seed, bytes) in [(1, 4 * MIB), (2, 4096)] {
+        let export = Export::start(&cluster, "one");
+        connect(&export, "one")
+            .write(0, &noise(seed, bytes))
+            .unwrap();
+        assert!(export.stop().success());
+        world.ok(&["create", "--volume", "one"]);
+        world.ok(&restore);
+        assert!(std::fs::read(&file).unwrap() == image(&cluster, "one"));
+        has_aged.store(true, Ordering::Relaxed);
+        assert_eq!(world.code(&restore) == 0, seed == 2);
+    }
 }

@@ -290,3 +290,39 @@ fn a_backup_run_survives_missing_and_lost_workers_and_a_leader_change() {
     let mut client = NbdClient::connect_unix(export.socket(), "restored").unwrap();
     assert!(client.read(0, 4 << 20).unwrap() == expected);
 }
+
+#[test]
+fn an_unresponsive_client_fails_only_the_backup_of_its_own_volume() {
+    let cluster = Cluster::up(ClusterSpec {
+        members: 1,
+        daemons: 1,
+        ..ClusterSpec::default()
+    });
+    for volume in ["healthy", "hung"] {
+        cluster.volume(volume, "4MiB", 1);
+        cluster.ok(&["volume", "label", volume, "app=shop"]);
+    }
+    let export = Export::start(&cluster, "hung");
+    export.signal(Signal::STOP);
+    let url = format!("file://{}", cluster.scratch("repository").display());
+    let create = [
+        "schedule",
+        "create",
+        "shop",
+        "--cron",
+        "* * * * *",
+        "--keep",
+        "3",
+    ];
+    cluster.ok(&[&create[..], &["--labels", "app=shop", "--backup-to", &url]].concat());
+    wait_until("a run that names the volume", 2 * SOON, || {
+        let shown = cluster.ok(&["schedule", "show", "shop"]);
+        (shown
+            .lines()
+            .any(|l| l.contains("Last:") && l.contains("hung")))
+        .then_some(())
+    });
+    let backups = cluster.json(&["backup", "list", "--from", &url]);
+    let volumes = backups.as_array().unwrap().iter().map(|b| &b["volume"]);
+    assert!(backups[0].is_object() && volumes.into_iter().all(|v| v == "healthy"));
+}

@@ -216,3 +216,23 @@ fn an_empty_disk_gets_its_part_while_volumes_are_written() {
     assert!(export.stop().success());
     check_closed(&cluster, "v2", 16, 2);
 }
+
+#[test]
+fn the_wait_for_an_evacuation_fails_when_that_is_cancelled() {
+    let cluster = Cluster::up(ClusterSpec {
+        members: 1,
+        daemons: 1,
+        ..ClusterSpec::default()
+    });
+    cluster.volume("v", "4MiB", 1);
+    let disks = cluster.json(&["disk", "list"]);
+    let disk = disks[0]["id"].as_str().unwrap();
+    std::thread::scope(|scope| {
+        let waiter = scope.spawn(|| cluster.ashlar(&["disk", "evacuate", disk, "--wait"]));
+        wait_until("the evacuation", Duration::from_secs(60), || {
+            (cluster.ok(&["disk", "list"]).contains("draining")).then_some(())
+        });
+        cluster.ok(&["disk", "uncordon", disk]);
+        assert_eq!(waiter.join().unwrap().status.code(), Some(4));
+    });
+}

@@ -10,6 +10,7 @@ mod grown_disks;
 mod grown_volumes;
 mod install;
 mod lost_member;
+mod other_cluster;
 mod readiness;
 mod standalone;
 mod tiers;

@@ -1,9 +1,11 @@
 //! The choice of each claim's backup, which keeps a group at one instant (P6).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::SystemTime;
 
 use ashlar_proto::backup_request::MARKER;
 use ashlar_proto::labels::CLAIM_VOLUME_MODE;
+use ashlar_proto::unstable::backup_order::{self, Point};
 use serde::Deserialize;
 
 use super::format_time;
@@ -20,6 +22,10 @@ pub struct Backup {
     pub id: String,
     pub claim: String,
     pub cluster_id: String,
+    pub volume_id: String,
+    /// An older release does not print it.
+    #[serde(default)]
+    pub snapshot_id: String,
     pub snapshot_unix_ms: u64,
     pub size_bytes: u64,
     pub data_bytes: Option<u64>,
@@ -31,6 +37,18 @@ pub struct Backup {
 }
 
 impl Backup {
+    fn point(&self) -> Point {
+        let id = |text: &str| text.parse().unwrap_or_default();
+        let point = Point {
+            id: id(&self.id),
+            volume: (id(&self.cluster_id), id(&self.volume_id)),
+            snapshot: self.snapshot_id.parse().unwrap_or(id(&self.id)),
+            taken_unix_ms: self.snapshot_unix_ms,
+            ..Point::default()
+        };
+        point.with_labels(|name| self.labels.get(name))
+    }
+
     /// The labels or annotations of the claim, by their prefix among the volume's labels.
     pub fn recorded(&self, prefix: &str) -> BTreeMap<String, String> {
         let own = |(key, value): (&String, &String)| {
@@ -38,6 +56,43 @@ impl Backup {
         };
         self.labels.iter().filter_map(own).collect()
     }
+}
+
+fn now_unix_ms() -> u64 {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    now.as_millis() as u64
+}
+
+/// Keeps the backups from up to an instant, without those that only a slow clock dates so.
+pub fn retain_until(backups: &mut Vec<&Backup>, unix_ms: u64) {
+    let mut later = BTreeMap::<&str, Vec<Point>>::new();
+    for backup in backups.extract_if(.., |backup| backup.snapshot_unix_ms > unix_ms) {
+        later.entry(&backup.claim).or_default().push(backup.point());
+    }
+    backups.retain(|backup| {
+        let later = later.get(backup.claim.as_str());
+        !later
+            .is_some_and(|later| backup_order::may_be_later(&backup.point(), later, now_unix_ms()))
+    });
+}
+
+/// Each claim's latest backup (B11), or the candidates if a wrong clock hides it.
+pub fn latest<'a>(
+    backups: &[&'a Backup],
+) -> BTreeMap<&'a str, Result<&'a Backup, Vec<&'a Backup>>> {
+    let mut by_claim = BTreeMap::<&str, Vec<&Backup>>::new();
+    for backup in backups {
+        by_claim.entry(&backup.claim).or_default().push(backup);
+    }
+    let choose = |all: Vec<&'a Backup>| {
+        let points = Vec::from_iter(all.iter().map(|backup| backup.point()));
+        match backup_order::latest(&points, now_unix_ms()) {
+            Ok(at) => Ok(all[at.unwrap_or_default()]),
+            Err(candidates) => Err(candidates.into_iter().map(|at| all[at]).collect()),
+        }
+    };
+    let by_claim = by_claim.into_iter();
+    by_claim.map(|(claim, all)| (claim, choose(all))).collect()
 }
 
 /// The chosen backups and the remarks on them, by claim.

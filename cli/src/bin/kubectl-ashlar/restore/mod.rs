@@ -40,9 +40,9 @@ struct Options {
     /// Leave out a namespace or a claim
     #[arg(long, value_name = "NAMESPACE[/CLAIM]", value_delimiter = ',')]
     exclude: Vec<String>,
-    /// Use the latest backups taken up to this time, such as 2026-11-27T03:00:00Z or
-    /// "2026-11-27 03:00:00 UTC"
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    /// Use the latest backups taken up to this time, such as 2026-11-27T03:00:00Z,
+    /// "2026-11-27 03:00:00 UTC", a date, or an age such as 2h
+    #[arg(long, value_name = "TIME", value_parser = ashlar_cli::unstable::time::last_ms)]
     at: Option<u64>,
     /// Use the backups of this cluster. Needed if several have backed up the claims
     #[arg(long, value_name = "ID")]
@@ -80,14 +80,6 @@ struct Options {
     /// Use the StorageClasses of this CSI driver
     #[arg(long, value_name = "NAME", default_value = "csi.ashlar.io")]
     driver: String,
-}
-
-/// Milliseconds since 1970. A whole second includes all its milliseconds, as times are shown so.
-fn parse_time(text: &str) -> std::result::Result<u64, String> {
-    let time = chrono::DateTime::parse_from_rfc3339(&text.trim().replace(" UTC", "Z"));
-    let time = time.map_err(|_| "expected a time with a zone, such as 2026-11-27T03:00:00Z")?;
-    let ms = u64::try_from(time.timestamp_millis()).map_err(|_| "the time is before 1970")?;
-    Ok(if text.contains('.') { ms } else { ms + 999 })
 }
 
 fn format_time(unix_ms: u64) -> String {

@@ -5,7 +5,7 @@ use std::fmt;
 
 use ashlar_cli::unstable::error::{CliError, Result};
 use ashlar_platform::input::size;
-use ashlar_proto::backup_request::MEASURED_MAX;
+use ashlar_proto::backup_request::{MEASURED_MAX, SOURCE_LABEL};
 use ashlar_proto::class_schedule::BACKUP_LABEL;
 use ashlar_proto::labels;
 use comfy_table::{Table, presets};
@@ -15,7 +15,7 @@ use serde::Deserialize;
 
 use super::backups::{self, Backup, History};
 use super::cluster::Cluster;
-use super::objects::{annotation, class_name, name, parameter};
+use super::objects::{annotation, class_name, is_bound, name, parameter};
 use super::{Options, format_time, is_named};
 
 /// On a claim until its restore has ended: the backup's id.
@@ -89,6 +89,25 @@ fn select<'a>(options: &Options, all: &'a [Backup]) -> Result<Vec<&'a Backup>> {
     Ok(all.iter().filter(is_selected).collect())
 }
 
+/// The backup of a claim whose restore has not ended. The command that would have removed the
+/// annotation may have been killed, so a backup of the new volume also ends it (P7).
+fn unfinished_restore<'a>(
+    name: &str,
+    claim: &'a PersistentVolumeClaim,
+    history: &[Backup],
+) -> Option<&'a str> {
+    let id = annotation(claim, BACKUP_ANNOTATION)?;
+    let source = history.iter().find(|backup| backup.id == id);
+    let until: Option<u64> = annotation(claim, UNTIL_ANNOTATION).and_then(|t| t.parse().ok());
+    let is_of_new_volume = |backup: &Backup| {
+        let is_later = Some(backup.snapshot_unix_ms) > until
+            && source.is_none_or(|source| source.volume_id != backup.volume_id);
+        let is_restored = backup.labels.get(SOURCE_LABEL).is_some_and(|s| s == id);
+        backup.claim == name && (is_later || is_restored)
+    };
+    (!is_bound(claim) || !history.iter().any(is_of_new_volume)).then_some(id)
+}
+
 /// The cluster of some backups, if they have only one.
 fn only_cluster<'a>(backups: impl Iterator<Item = &'a Backup>) -> Result<Option<String>> {
     let mut newest = BTreeMap::<&str, u64>::new();
@@ -120,7 +139,7 @@ impl Plan {
         };
         (plan.classes).retain(|class| class.provisioner == options.driver);
         let claims = cluster.claims()?;
-        plan.add_items(options, select(options, &history.backups)?, &claims)?;
+        plan.add_items(options, &history.backups, &claims)?;
         if !plan.items.is_empty() {
             plan.check_kubernetes(cluster);
             plan.measure(cluster)?;
@@ -133,11 +152,15 @@ impl Plan {
     fn add_items(
         &mut self,
         options: &Options,
-        mut backups: Vec<&Backup>,
+        history: &[Backup],
         claims: &BTreeMap<String, PersistentVolumeClaim>,
     ) -> Result<()> {
+        let mut backups = select(options, history)?;
+        let unfinished: BTreeMap<_, _> = (claims.iter())
+            .filter_map(|(name, claim)| Some((name, unfinished_restore(name, claim, history)?)))
+            .collect();
         let existing = |backup: &Backup| claims.get(&target(options, &backup.claim));
-        let begun = |backup: &Backup| annotation(existing(backup)?, BACKUP_ANNOTATION);
+        let begun = |backup: &Backup| unfinished.get(&target(options, &backup.claim)).copied();
         let is_foreign = |backup: &Backup| existing(backup).is_some() && begun(backup).is_none();
         let kept = backups.iter().filter(|backup| is_foreign(backup));
         let kept: BTreeSet<_> = kept.map(|backup| target(options, &backup.claim)).collect();
@@ -147,13 +170,14 @@ impl Plan {
         }
         backups.retain(|backup| !is_foreign(backup));
         let wanted: BTreeSet<_> = backups.iter().map(|b| b.claim.as_str()).collect();
+        let latest = backups::latest(&backups);
 
         // P7: a resumed restore sees the backups that its first run saw.
         let mut resumed = backups.clone();
         resumed.retain(|backup| begun(backup) == Some(backup.id.as_str()));
         let until = |b: &&Backup| annotation(existing(b)?, UNTIL_ANNOTATION)?.parse().ok();
         let until: Option<u64> = options.at.or(resumed.iter().filter_map(until).max());
-        backups.retain(|backup| until.is_none_or(|until| backup.snapshot_unix_ms <= until));
+        backups::retain_until(&mut backups, until.unwrap_or(u64::MAX));
         let source = match options.cluster {
             Some(id) => Some(id.to_string()),
             None if resumed.is_empty() => only_cluster(backups.iter().copied())?,
@@ -164,6 +188,7 @@ impl Plan {
             let message = "no backup matches; see `kubectl ashlar backup claims`";
             return Err(CliError::not_found(message));
         }
+        self.drop_misdated(&mut backups);
         let times = backups.iter().map(|backup| backup.snapshot_unix_ms);
         self.until_unix_ms = times.max().unwrap_or_default();
 
@@ -179,6 +204,21 @@ impl Plan {
         let mut targets = BTreeSet::new();
         for backup in choice.backups.into_values() {
             let item = self.item(options, backup, existing(backup));
+            let newer = latest[backup.claim.as_str()].clone();
+            let newer = newer.map_or_else(|candidates| candidates, |only| vec![only]);
+            let is_passed_over = |other: &&Backup| {
+                let mut notes = choice.notes.keys();
+                other.snapshot_unix_ms != backup.snapshot_unix_ms
+                    && !notes.any(|c| *c == other.claim)
+            };
+            self.notes
+                .extend(newer.into_iter().filter(is_passed_over).map(|other| {
+                    let (claim, time) = (&other.claim, format_time(other.snapshot_unix_ms));
+                    format!(
+                        "{claim} has a newer backup, {} of {time}, which is not used",
+                        other.id
+                    )
+                }));
             if let Some(other) = begun(backup).filter(|id| *id != backup.id) {
                 self.problems.push(format!(
                     "{} is from an unfinished restore of backup {other}; repeat the options of \
@@ -193,6 +233,26 @@ impl Plan {
             self.items.push(item);
         }
         Ok(())
+    }
+
+    /// Removes the backups that a wrong clock dates after their claim's latest, so that the times of
+    /// the others can order the instants.
+    fn drop_misdated(&mut self, backups: &mut Vec<&Backup>) {
+        for (claim, latest) in backups::latest(backups) {
+            match latest {
+                Ok(latest) => backups
+                    .retain(|b| b.claim != claim || b.snapshot_unix_ms <= latest.snapshot_unix_ms),
+                Err(candidates) => {
+                    let dated =
+                        |b: &&Backup| format!("{} of {}", b.id, format_time(b.snapshot_unix_ms));
+                    self.problems.push(format!(
+                        "a clock was wrong, so the latest backup of {claim} is one of {}; choose \
+                         with --at, or delete the others",
+                        Vec::from_iter(candidates.iter().map(dated)).join(", ")
+                    ));
+                }
+            }
+        }
     }
 
     fn item(

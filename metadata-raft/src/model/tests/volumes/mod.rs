@@ -2,6 +2,7 @@
 
 pub(super) mod clones;
 pub(super) mod labels;
+mod locks;
 mod mirrors;
 pub(super) mod modify;
 pub(super) mod recovery_of_unfinished;

@@ -18,10 +18,14 @@ impl Volume {
         let first = self.members.insist("WatchVolumes", |mut c| {
             let request = request.clone();
             async move {
-                let mut events = c.watch_volumes(request).await?.into_inner();
+                let (headers, mut events, rest) = c.watch_volumes(request).await?.into_parts();
                 let event = events.message().await?;
                 let ended = || Status::unavailable("the watch ended before its first event");
-                event.map(Response::new).ok_or_else(ended)
+                Ok(Response::from_parts(
+                    headers,
+                    event.ok_or_else(ended)?,
+                    rest,
+                ))
             }
         });
         let event = first.await?;

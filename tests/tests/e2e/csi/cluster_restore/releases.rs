@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use ashlar_platform::unstable::PREVIOUS_LEVEL;
 use ashlar_tests::e2e::csi::{Driver, create};
 use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, Helper, NbdClient, binary, wait_until};
 use tokio::runtime::Runtime;
@@ -17,7 +18,11 @@ fn the_previous_release_shares_backups_and_never_makes_a_claim_empty() {
     let cluster = Cluster::up(ClusterSpec {
         members: 1,
         daemons: 1,
-        environment: &[("ASHLAR_BACKUP_WORKER", "external")],
+        environment: vec![
+            ("ASHLAR_BACKUP_WORKER", "external"),
+            ("ASHLAR_SPEAK_LEVEL", &*PREVIOUS_LEVEL.to_string().leak()),
+        ]
+        .leak(),
         ..ClusterSpec::default()
     });
     cluster.wait_feature_level();

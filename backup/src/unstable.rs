@@ -1,0 +1,4 @@
+//! Items for the other crates of this workspace. They may change in any release.
+
+pub use crate::image::checksum::find_checksum;
+pub use crate::overwrite::abandoned::end_abandoned;
