@@ -23,6 +23,7 @@ macro_rules! scenarios {
 mod backup;
 mod csi;
 mod data;
+mod generated;
 mod kernel;
 mod mirror;
 mod monitoring;

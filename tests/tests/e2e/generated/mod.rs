@@ -1,0 +1,128 @@
+//! Seeded pairs of whole operations on real processes, against a byte-exact model
+//! (docs/development/testing.md, "Generated operations").
+//!
+//! Success means exactly the requested bytes. Failure leaves the old bytes, or a reported lock.
+//! Nothing stays locked, and nothing reaches the second cluster.
+#![expect(clippy::unwrap_used, reason = "tests")]
+
+mod gate;
+mod model;
+mod trial;
+mod world;
+
+use std::ops::RangeInclusive;
+use std::sync::Mutex;
+
+use ashlar_platform::testing::rounds;
+use ashlar_platform::unstable::ProcessMutant;
+use rustix::process::Signal;
+
+use self::gate::Stop;
+use self::trial::{Operation, Plan, Trial};
+use self::world::World;
+
+const THREADS: usize = 4;
+/// Trials on one cluster.
+const BATCH: usize = 60;
+
+/// Returns the violations that these seeds find.
+fn violations(mutant: Option<ProcessMutant>, seeds: &[u64]) -> Vec<String> {
+    let world = World::start(mutant);
+    let (seeds, world) = (Mutex::new(seeds.iter()), &world);
+    let mut found: Vec<String> = std::thread::scope(|scope| {
+        let run = || {
+            let next = std::iter::from_fn(|| seeds.lock().unwrap().next());
+            // The waits for rollbacks overlap.
+            let start = |seed: &u64| {
+                let trial = Trial::run(world, Plan::of(*seed));
+                scope.spawn(|| trial?.finish())
+            };
+            next.map(start).collect::<Vec<_>>()
+        };
+        let threads: Vec<_> = (0..THREADS).map(|_| scope.spawn(run)).collect();
+        let trials = threads
+            .into_iter()
+            .flat_map(|thread| thread.join().unwrap());
+        trials
+            .filter_map(|trial| trial.join().unwrap().err())
+            .collect()
+    });
+    let strays = world.stranger.json(&["volume", "list"]);
+    found.extend((!strays[0].is_null()).then(|| format!("the second cluster has {strays}")));
+    found
+}
+
+/// `ASHLAR_SEEDS=3,5` selects the seeds.
+fn seeds(default: impl Iterator<Item = u64>) -> Vec<u64> {
+    match std::env::var("ASHLAR_SEEDS") {
+        Ok(list) => list.split(',').map(|seed| seed.parse().unwrap()).collect(),
+        Err(_) => default.collect(),
+    }
+}
+
+#[test]
+fn operations_deliver_the_requested_bytes_or_keep_the_old_ones() {
+    let seeds = seeds((0..Plan::SWEEP).rev().step_by(rounds(17, 1)));
+    let batches = seeds.chunks(BATCH);
+    let found: Vec<String> = batches.flat_map(|seeds| violations(None, seeds)).collect();
+    assert!(found.is_empty(), "{}", found.join("\n\n"));
+}
+
+/// Some of the first plans that fit must find the mutant.
+fn assert_caught(mutant: ProcessMutant, count: usize, fits: fn(&Plan) -> bool) {
+    let fitting = (0..).filter(|seed| fits(&Plan::of(*seed))).take(count);
+    let found = violations(Some(mutant), &seeds(fitting));
+    println!("{} violations: {}", found.len(), found.join("\n\n"));
+    assert!(!found.is_empty());
+}
+
+/// Whether the first operation is paused before one of these calls.
+fn pauses(plan: &Plan, operation: Operation, calls: RangeInclusive<u32>) -> bool {
+    let (first, stop) = plan.first;
+    let is_held = stop.after.is_none() && calls.contains(&stop.call);
+    first == operation && is_held && plan.signal == Signal::CONT && !plan.has_schedule
+}
+
+mod mutants {
+    use super::*;
+
+    #[test]
+    fn a_lock_without_an_owner_is_caught() {
+        assert_caught(ProcessMutant::LockIgnoresOwner, 40, |plan| {
+            let has_written = |stop: Stop| (12..=24).contains(&stop.call);
+            pauses(plan, Operation::RestoreInPlace, 19..=22)
+                && matches!(plan.second, Some((Operation::RestoreOlder, Some(s))) if has_written(s))
+        });
+    }
+
+    #[test]
+    fn a_lock_that_overlooks_a_write_is_caught() {
+        assert_caught(ProcessMutant::LockIgnoresEpoch, 30, |plan| {
+            pauses(plan, Operation::RestoreInPlace, 15..=22)
+                && matches!(plan.second, Some((Operation::Write, _)))
+        });
+    }
+
+    #[test]
+    fn an_abandoned_lock_is_caught() {
+        assert_caught(ProcessMutant::AbandonedLocksStay, 2, |plan| {
+            let (first, stop) = plan.first;
+            (first, stop.call, plan.signal) == (Operation::Import, 8, Signal::KILL)
+                && plan.second.is_none()
+        });
+    }
+
+    #[test]
+    fn a_strangers_response_is_caught() {
+        assert_caught(ProcessMutant::StrangersAnswer, 1, |plan| {
+            plan.first.0 == Operation::Import
+        });
+    }
+
+    #[test]
+    fn a_choice_by_the_clock_is_caught() {
+        assert_caught(ProcessMutant::LatestByClock, 1, |plan| {
+            pauses(plan, Operation::RestoreNew, 0..=0) && plan.second.is_none()
+        });
+    }
+}
