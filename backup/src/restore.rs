@@ -76,12 +76,11 @@ pub async fn latest(repository: &Repository, volume: &str) -> Result<Manifest> {
         let message = format!("several volumes were named {volume:?}: {ids}");
         return Err(Failure::new(Kind::Usage, message).hint("select the volume by its id"));
     }
-    let mut points = Vec::from_iter(backups.iter().map(Manifest::point));
     if ProcessMutant::LatestByClock.is_active() {
-        points
-            .iter_mut()
-            .for_each(|p| (p.number, p.base) = (None, None));
+        backups.sort_by_key(|m| m.origin.snapshot_unix_ms);
+        backups.drain(..backups.len().saturating_sub(1));
     }
+    let points = Vec::from_iter(backups.iter().map(Manifest::point));
     let newest = backup_order::latest(&points, now_unix_ms()).map_err(|candidates| {
         let ids = Vec::from_iter(candidates.iter().map(|at| points[*at].id.to_string()));
         let message = format!(

@@ -76,29 +76,36 @@ fn assert_caught(mutant: ProcessMutant, count: usize, fits: fn(&Plan) -> bool) {
     assert!(!found.is_empty());
 }
 
-/// Whether the first operation is paused before one of these calls.
-fn pauses(plan: &Plan, operation: Operation, calls: RangeInclusive<u32>) -> bool {
+/// Whether the first operation is stopped before one of these calls, and then gets this signal.
+fn stops(plan: &Plan, operation: Operation, calls: RangeInclusive<u32>, signal: Signal) -> bool {
     let (first, stop) = plan.first;
     let is_held = stop.after.is_none() && calls.contains(&stop.call);
-    first == operation && is_held && plan.signal == Signal::CONT && !plan.has_schedule
+    first == operation && is_held && plan.signal == signal && !plan.has_schedule
 }
 
 mod mutants {
     use super::*;
 
+    /// The call in which a restore in place takes its lock.
+    const LOCK: u32 = 18;
+
     #[test]
     fn a_lock_without_an_owner_is_caught() {
-        assert_caught(ProcessMutant::LockIgnoresOwner, 40, |plan| {
-            let has_written = |stop: Stop| (12..=24).contains(&stop.call);
-            pauses(plan, Operation::RestoreInPlace, 19..=22)
-                && matches!(plan.second, Some((Operation::RestoreOlder, Some(s))) if has_written(s))
+        assert_caught(ProcessMutant::LockIgnoresOwner, 12, |plan| {
+            let has_written = |stop: Stop| (14..=17).contains(&stop.call);
+            stops(
+                plan,
+                Operation::RestoreInPlace,
+                LOCK + 1..=LOCK + 1,
+                Signal::CONT,
+            ) && matches!(plan.second, Some((Operation::RestoreOlder, Some(s))) if has_written(s))
         });
     }
 
     #[test]
-    fn a_lock_that_overlooks_a_write_is_caught() {
-        assert_caught(ProcessMutant::LockIgnoresEpoch, 30, |plan| {
-            pauses(plan, Operation::RestoreInPlace, 15..=22)
+    fn a_rollback_that_discards_a_write_is_caught() {
+        assert_caught(ProcessMutant::LockIgnoresEpoch, 3, |plan| {
+            stops(plan, Operation::RestoreInPlace, LOCK..=LOCK, Signal::KILL)
                 && matches!(plan.second, Some((Operation::Write, _)))
         });
     }
@@ -106,9 +113,7 @@ mod mutants {
     #[test]
     fn an_abandoned_lock_is_caught() {
         assert_caught(ProcessMutant::AbandonedLocksStay, 2, |plan| {
-            let (first, stop) = plan.first;
-            (first, stop.call, plan.signal) == (Operation::Import, 8, Signal::KILL)
-                && plan.second.is_none()
+            stops(plan, Operation::Import, 8..=8, Signal::KILL) && plan.second.is_none()
         });
     }
 
@@ -122,7 +127,7 @@ mod mutants {
     #[test]
     fn a_choice_by_the_clock_is_caught() {
         assert_caught(ProcessMutant::LatestByClock, 1, |plan| {
-            pauses(plan, Operation::RestoreNew, 0..=0) && plan.second.is_none()
+            stops(plan, Operation::RestoreNew, 0..=0, Signal::CONT) && plan.second.is_none()
         });
     }
 }

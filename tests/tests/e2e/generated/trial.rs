@@ -11,7 +11,7 @@ use super::model::{Image, Model, Promise, State};
 use super::world::{World, is_locked};
 
 /// No operation makes more calls, apart from renewals and retries.
-const CALLS: u64 = 30;
+const CALLS: u64 = 32;
 /// An abandoned lock is reported within this time, and rolled back after it (O5).
 const REPORTED: std::ops::Range<Duration> = Duration::from_secs(25)..Duration::from_secs(55);
 const UNLOCKED_WITHIN: Duration = Duration::from_secs(240);
