@@ -28,13 +28,18 @@ const BATCH: usize = 60;
 /// Returns the violations that these seeds find.
 fn violations(mutant: Option<ProcessMutant>, seeds: &[u64]) -> Vec<String> {
     let world = World::start(mutant);
-    let (seeds, world) = (Mutex::new(seeds.iter()), &world);
+    // The older backups get the later times.
+    world.adopt_clock(600);
+    let prepare = |seed: &u64| (*seed, trial::prepare_older(&world, *seed));
+    let prepared: Vec<_> = seeds.iter().map(prepare).collect();
+    world.adopt_clock(0);
+    let (seeds, world) = (Mutex::new(prepared.into_iter()), &world);
     let mut found: Vec<String> = std::thread::scope(|scope| {
         let run = || {
             let next = std::iter::from_fn(|| seeds.lock().unwrap().next());
             // The waits for rollbacks overlap.
-            let start = |seed: &u64| {
-                let trial = Trial::run(world, Plan::of(*seed));
+            let start = |(seed, older_backup)| {
+                let trial = Trial::run(world, Plan::of(seed), older_backup);
                 scope.spawn(|| trial?.finish())
             };
             next.map(start).collect::<Vec<_>>()

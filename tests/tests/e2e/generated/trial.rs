@@ -148,9 +148,9 @@ pub struct Trial<'a> {
 
 impl<'a> Trial<'a> {
     /// Runs the operations. The volume may still be locked then.
-    pub fn run(world: &'a World, plan: Plan) -> Verdict<Self> {
+    pub fn run(world: &'a World, plan: Plan, older_backup: String) -> Verdict<Self> {
         let name = format!("v{}", plan.seed);
-        let (state, older_backup) = prepare(world, &plan, &name);
+        let state = prepare(world, &plan, &name);
         let mut trial = Self {
             older_backup,
             model: Model::new(state),
@@ -272,7 +272,7 @@ impl<'a> Trial<'a> {
         }
         let later = world.cluster.scratch(&format!("{v}-later"));
         let from = format!("--from file://{}", later.display());
-        if !later.join("backups").exists() {
+        if !later.join("volumes").exists() {
             return Ok(());
         }
         for backup in world
@@ -286,7 +286,7 @@ impl<'a> Trial<'a> {
             ));
             let bytes = std::fs::read(world.cluster.scratch(&format!("{v}.raw"))).unwrap();
             let image = Image::of(&bytes).map(State::Holds);
-            self.story.push(format!("backup {id} has {image:?}"));
+            println!("{v}: backup {id} has {image:?}");
             let was_seen = image.is_some_and(|image| self.model.seen.contains(&image));
             self.require(was_seen, "a backup has contents that the volume never had")?;
         }
@@ -294,25 +294,28 @@ impl<'a> Trial<'a> {
     }
 }
 
-/// Makes the snapshot and two backups, the older one with the later time. Returns the first state,
-/// and the older backup's id.
-fn prepare(world: &World, plan: &Plan, v: &str) -> (State, String) {
-    let mut rng = Rng::new(!plan.seed);
-    let backup = format!("--to file://@{v}-backups");
+/// Makes the volume, its snapshot and the older backup, whose id it returns.
+pub fn prepare_older(world: &World, seed: u64) -> String {
+    let v = &format!("v{seed}");
     world.json(&format!("volume create {v} --size 4MiB --replicas 1"));
     world.write(v, Image::FIRST);
-    world.set_clock(rng.between(60, 3000) as i64);
     world.json(&format!("snapshot create {v} --name {v}-first"));
-    let older = world.json(&format!("backup create --snapshot {v}-first {backup}"));
-    let older = older["id"].as_str().unwrap().to_owned();
+    let backup = format!("backup create --snapshot {v}-first --to file://@{v}-backups");
+    world.json(&backup)["id"].as_str().unwrap().to_owned()
+}
+
+/// Makes the latest backup, and returns the first state.
+fn prepare(world: &World, plan: &Plan, v: &str) -> State {
     world.write(v, Image::SECOND);
-    world.set_clock(-(rng.below(3000) as i64));
-    world.json(&format!("backup create --volume {v} {backup}"));
+    world.json(&format!(
+        "backup create --volume {v} --to file://@{v}-backups"
+    ));
+    world.set_clock(-(Rng::new(!plan.seed).below(3000) as i64));
     if plan.first.0.creates() {
         world.json(&format!("volume delete {v} --yes"));
-    } else {
-        world.write(v, Image::CURRENT);
+        return State::Absent;
     }
+    world.write(v, Image::CURRENT);
     if plan.has_schedule {
         // The clock steps of other trials make it due.
         let (when, to) = ("--cron *_*_*_*_* --keep 9", format!("file://@{v}-later"));
@@ -320,8 +323,5 @@ fn prepare(world: &World, plan: &Plan, v: &str) -> (State, String) {
             "schedule create {v} {when} --volume {v} --backup-to {to}"
         ));
     }
-    match plan.first.0.creates() {
-        true => (State::Absent, older),
-        false => (State::Holds(Image::CURRENT), older),
-    }
+    State::Holds(Image::CURRENT)
 }

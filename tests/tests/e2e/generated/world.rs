@@ -3,9 +3,10 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::process::Command;
+use std::time::{Duration, SystemTime};
 
 use ashlar_platform::unstable::ProcessMutant;
-use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, NbdClient, binary};
+use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, NbdClient, binary, wait_until};
 use tempfile::TempDir;
 
 use super::gate::{Gated, Stop};
@@ -34,9 +35,10 @@ impl World {
             ("ASHLAR_CLOCK", path("clock")),
             (ProcessMutant::VARIABLE, mutant),
         ];
-        let [cluster, stranger] = ["8GiB", "128MiB"].map(|disk_size| {
+        // A lone member would ignore the clock's steps (K1).
+        let [cluster, stranger] = [(3, "8GiB"), (1, "128MiB")].map(|(members, disk_size)| {
             let cluster = Cluster::up(ClusterSpec {
-                members: 1,
+                members,
                 daemons: 1,
                 disk_size,
                 environment: environment.to_vec().leak(),
@@ -47,8 +49,10 @@ impl World {
         });
         cluster.wait_feature_level();
         std::fs::write(cluster.scratch("image"), Image::FILE.bytes()).unwrap();
+        cluster.volume("clock", "4MiB", 1);
+        let member = cluster.metadata().split(',').next().unwrap().to_owned();
         Self {
-            addresses: (cluster.metadata(), stranger.metadata()),
+            addresses: (member, stranger.metadata()),
             cluster,
             stranger,
             clock,
@@ -59,6 +63,24 @@ impl World {
     pub fn set_clock(&self, minutes_ahead: i64) {
         let nanoseconds = (minutes_ahead * 60_000_000_000).to_ne_bytes();
         self.clock.write_all_at(&nanoseconds, 0).unwrap();
+    }
+
+    /// Also waits until snapshots are dated by the new time.
+    pub fn adopt_clock(&self, minutes_ahead: i64) {
+        self.set_clock(minutes_ahead);
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() as i64;
+        let mut probes = 0..;
+        wait_until("the cluster time", Duration::from_secs(120), || {
+            std::thread::sleep(Duration::from_millis(500));
+            let name = format!("at{minutes_ahead}-{}", probes.next().unwrap());
+            let taken = self.json(&format!("snapshot create clock --name {name}"));
+            self.json(&format!("snapshot delete {name} --yes"));
+            let seconds = taken[0]["created_unix_ms"].as_i64().unwrap() / 1000;
+            ((seconds - now) / 60 - minutes_ahead)
+                .abs()
+                .le(&5)
+                .then_some(())
+        });
     }
 
     /// In a command line, `@` stands for the directory of scratch files.
