@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_proto::ids::{NodeId, ReplicaState, VolumeId};
 
+use super::relocation::last_replica::REPLACE_AFTER;
 use super::{DiskView, rebuild};
 use crate::model::{Job, Replica, State, Volume};
 
@@ -182,8 +183,17 @@ fn node_of(orders: &Orders, volume: VolumeId) -> Option<NodeId> {
 
 /// The copies in sync of the worst group, if something can be rebuilt now.
 pub(super) fn rebuildable(state: &State, volume: &Volume, view: &dyn DiskView) -> Option<usize> {
-    let mut behind = volume.all_replicas().map(|(_, r)| r);
-    behind.find(|r| r.state != ReplicaState::InSync && rebuild::can_begin(state, view, r))?;
+    let mut replicas = volume.all_replicas().map(|(_, r)| r);
+    // A lost replica cannot be replaced while its predecessor stays. An open excludes it.
+    let blocks = |r: &Replica| {
+        view.offline_for(r.disk) >= REPLACE_AFTER
+            && volume.has_taken_over(r.disk)
+            && !volume.has_settled_on(r.disk)
+    };
+    replicas.find(|r| match r.state {
+        ReplicaState::InSync => blocks(r),
+        ReplicaState::Stale | ReplicaState::Rebuilding => rebuild::can_begin(state, view, r),
+    })?;
     Some(good_copies(volume, view)).filter(|good| *good > 0)
 }
 
