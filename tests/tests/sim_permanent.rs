@@ -175,6 +175,24 @@ fn a_volume_opens_with_one_corrupt_replica_and_one_that_lost_power() {
 }
 
 #[test]
+fn a_lost_successor_is_replaced_while_its_predecessor_must_stay() {
+    let violations = permanent::run(1465, &Options::default()).violations;
+    assert_eq!(violations, Vec::<String>::new());
+}
+
+#[test]
+fn clones_follow_their_parent_to_a_disk_with_few_free_slots() {
+    let options = Options {
+        faults: vec![DrainTwo, NewLeader, AbsentClients],
+        ..Options::default()
+    };
+    assert_eq!(
+        permanent::run(80, &options).violations,
+        Vec::<String>::new()
+    );
+}
+
+#[test]
 fn clones_keep_sharing_on_a_replacement_disk() {
     assert_survives(&[BlankDisk], Family, 5);
     assert_survives(&[DrainTwo], Family, 3);

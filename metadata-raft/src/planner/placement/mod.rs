@@ -188,8 +188,10 @@ impl<'a> Candidate<'a> {
 /// Volumes of which a disk can still get replicas. What it has of one takes one place, however many groups that are: they are told apart only where it
 /// matters.
 fn places(state: &State, view: &dyn DiskView, disk: DiskId) -> u32 {
+    /// More than one round moves to a disk, so that no round exhausts the low estimate.
+    const ENOUGH: u32 = 64;
     let (most, replicas) = (view.replicas_max(disk), state.disk_use(disk).replicas);
-    if replicas < most {
+    if most.saturating_sub(replicas) > ENOUGH {
         return most - replicas;
     }
     let volumes = state.volumes_on(disk).take(most as usize).count();
