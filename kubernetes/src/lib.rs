@@ -6,6 +6,8 @@ mod cache;
 mod client;
 pub mod events;
 pub mod objects;
+#[doc(hidden)]
+pub mod unstable;
 
 pub use cache::Cache;
 pub use client::{Account, AccountError, ApiError, Client, Object, Objects, delete_uid};

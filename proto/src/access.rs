@@ -253,6 +253,7 @@ pub const PROCEDURES: &[Procedure] = &[
     reads("ashlar.control.v1.Locks/RenewLock", BACKUP_WORKERS),
     changes("ashlar.control.v1.Locks/DiscardLocked", ADMINS),
     reads("ashlar.control.v1.Disks/ReportUnserved", NODES),
+    reads("ashlar.control.v1.Shares/ReportUnservedShares", CONTROLLERS),
     reads("ashlar.raft.v1.Raft/AppendEntries", MEMBERS),
     reads("ashlar.raft.v1.Raft/Vote", MEMBERS),
     reads("ashlar.raft.v1.Raft/TransferLeader", MEMBERS),

@@ -14,7 +14,7 @@ pub const CLAIM_ACCESS_MODES: &str = "ashlar.io/claim-access-modes";
 pub const CLAIM_VOLUME_MODE: &str = "ashlar.io/claim-volume-mode";
 /// The file system that its class requested.
 pub const CLAIM_FS_TYPE: &str = "ashlar.io/claim-fs-type";
-/// The bytes that the claim requests, if they are not whole blocks.
+/// The bytes that the claim requests, if the volume is larger.
 pub const CLAIM_REQUEST: &str = "ashlar.io/claim-request";
 /// Followed by the key of a label of the claim.
 pub const CLAIM_LABEL_PREFIX: &str = "ashlar.io/claim-label/";
@@ -44,11 +44,9 @@ pub fn claim<'a>(label: impl Fn(&str) -> Option<&'a String>) -> Option<String> {
 }
 
 /// The request of a claim that restores a volume of `size_bytes`: the value of [`CLAIM_REQUEST`] if
-/// it rounds up to that size, and otherwise the size.
+/// it is no larger, and otherwise the size.
 pub fn requested_bytes(label: Option<&String>, size_bytes: u64) -> u64 {
-    let block = crate::ids::BLOCK_SIZE as u64;
     let recorded = label.and_then(|text| text.parse::<u64>().ok());
-    let fitting =
-        recorded.filter(|bytes| bytes.checked_next_multiple_of(block) == Some(size_bytes));
+    let fitting = recorded.filter(|bytes| (1..=size_bytes).contains(bytes));
     fitting.unwrap_or(size_bytes)
 }

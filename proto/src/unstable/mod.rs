@@ -1,6 +1,8 @@
 //! Items for the other crates of this workspace. They may change in any release.
 
+pub mod affinity;
 pub mod backup_order;
+pub mod claims;
 pub mod lock;
 pub mod settings;
 pub mod size;
