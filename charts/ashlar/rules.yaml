@@ -306,6 +306,28 @@ groups:
           description: >-
             `ashlar cluster status` names them. Give each node the label topology.kubernetes.io/zone, and restart its
             storage daemon.
+      - alert: AshlarPublishRefused
+        expr: >-
+          max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarPublishRefused"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarPublishRefused.md"
+          summary: >-
+            Nodes keep requesting volumes that cannot be published to them
+          description: >-
+            `ashlar volume explain VOLUME` shows the refusal.
+      - alert: AshlarVolumesColocated
+        expr: >-
+          max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarVolumesColocated"}) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarVolumesColocated.md"
+          summary: >-
+            Volumes that should be in different failure domains share one
+          description: >-
+            `ashlar status` names them.
       - alert: AshlarZonesUnused
         expr: >-
           max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarZonesUnused"}) > 0

@@ -44,6 +44,8 @@ tests:
       - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarDataPathBroken"}', values: 0x59 1x89 }
       - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarVolumeLocked"}', values: 0x59 1x89 }
       - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarDiskNotServed"}', values: 0x59 1x89 }
+      - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarPublishRefused"}', values: 0x59 1x89 }
+      - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarVolumesColocated"}', values: 0x59 1x89 }
       - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarUnknownReplicas"}', values: 0x59 1x89 }
       - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarPoolZonesMissing"}', values: 0x59 1x89 }
       - { series: 'ashlar_metadata_conditions{namespace="ashlar-system",pod="m1",condition="AshlarZonesUnused"}', values: 0x59 1x89 }
@@ -103,6 +105,8 @@ tests:
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarDataPathBroken",severity="warning"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarVolumeLocked",severity="critical"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarDiskNotServed",severity="warning"}' }
+          - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarPublishRefused",severity="warning"}' }
+          - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarVolumesColocated",severity="warning"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarUnknownReplicas",severity="warning"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarPoolZonesMissing",severity="warning"}' }
           - { value: 1, labels: 'ALERTS{alertstate="firing",alertname="AshlarZonesUnused",severity="warning"}' }

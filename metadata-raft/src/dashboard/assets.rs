@@ -76,6 +76,7 @@ const RUNBOOKS: &[(&str, &str)] = files!(
         "AshlarOperatorDown",
         "AshlarPoolFull",
         "AshlarPoolZonesMissing",
+        "AshlarPublishRefused",
         "AshlarReplicaDegraded",
         "AshlarReplicaRolledBack",
         "AshlarReplicaUnplaced",
@@ -90,6 +91,7 @@ const RUNBOOKS: &[(&str, &str)] = files!(
         "AshlarVolumeStalled",
         "AshlarVolumeUnavailable",
         "AshlarVolumeWaits",
+        "AshlarVolumesColocated",
         "AshlarZonesUnused",
         "README",
     ]

@@ -67,6 +67,8 @@ pub(crate) fn advise(view: &View<'_>, volume: &Volume, wait: Wait, activity: &Ac
         Operation::Io => adviser.io(),
         Operation::Writes => adviser.writes(),
         Operation::Attachment => adviser.attachment(),
+        Operation::Publish => adviser.publish(),
+        Operation::Export => adviser.export(),
         Operation::Replacement | Operation::Drain => adviser.departure(disk),
         Operation::Rebuild => adviser.rebuild(disk),
         Operation::Move => adviser.successor(disk),
@@ -187,6 +189,27 @@ impl Adviser<'_> {
                 self.volume.name
             ),
         )
+    }
+
+    fn publish(&self) -> Advice {
+        let refused = (self.view.liveness.consumers).refused(self.view.now, self.volume);
+        let (node, reason) = refused.map_or(("?", ""), |r| (&r.node, &r.reason));
+        advice(
+            format!("a publication to node {node}, which was refused: {reason}"),
+            "Remove the cause. On Kubernetes, stop the pod that has the volume. A publication \
+             without a VolumeAttachment ends by itself once its node's kubelet has unmounted the \
+             volume or is down.",
+        )
+    }
+
+    fn export(&self) -> Advice {
+        let reason = (self.view.liveness.consumers).unserved_share(self.view.now, self.volume.id);
+        self.unavailable().unwrap_or_else(|| {
+            advice(
+                format!("an NFS server: {}", reason.unwrap_or_default()),
+                "The CSI controller keeps trying. See the runbook AshlarShareUnserved.",
+            )
+        })
     }
 
     /// Why the planners neither rebuild nor move the replicas on a disk.

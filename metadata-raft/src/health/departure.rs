@@ -43,10 +43,11 @@ fn shortage(
     node: NodeId,
 ) -> Option<String> {
     let own = group.iter().find(|replica| replica.disk == disk)?;
+    let needed = replicas_needed(view.state, volume, disk);
     // An offline disk adds nothing now, but it may hold the last copy.
     let needed = match view.alive(disk) {
-        true => replicas_needed(volume),
-        false => usize::from(own.state == ReplicaState::InSync),
+        true => needed,
+        false => needed.min(usize::from(own.state == ReplicaState::InSync)),
     };
     let node_of = |replica: &Replica| view.state.disk(replica.disk).map(|disk| disk.node);
     let others = group.iter().filter(|r| node_of(r) != Some(node));

@@ -20,6 +20,7 @@ use crate::leader::io_stats::IoStats;
 use crate::leader::liveness::View;
 use crate::model::events::About;
 use crate::model::{Disk, FailureDomain, Pool, State, Volume, ZONE_LABEL};
+use crate::planner::placement::affinity::Sets;
 use crate::planner::placement::zones;
 use crate::planner::{DiskView as _, placement};
 
@@ -178,6 +179,16 @@ pub fn judge(facts: &Facts<'_>) -> Vec<Condition> {
         found.on(Focus::Volume(volume.id));
         judge_replicas(&mut found, view, volume);
         judge_use(&mut found, facts, volume);
+    }
+    let sets = Sets::new(state);
+    for volume in sets.volumes() {
+        if let Some(other) = sets.colocated_with(volume) {
+            found.on(Focus::Volume(volume.id));
+            found.add(&rules::COLOCATED, true, || {
+                let (name, other) = (volume_name(state, volume), volume_name(state, other));
+                format!("{name} (with {other})")
+            });
+        }
     }
     for (node, name, validity) in view.client_certificates() {
         found.on(Focus::Nodes(node, None));
@@ -363,6 +374,14 @@ fn judge_use(found: &mut Found<'_>, facts: &Facts<'_>, volume: &Volume) {
     let name = || volume_name(state, volume);
     let is_abandoned = view.lock_abandoned_for(volume).is_some();
     found.add(&rules::LOCKED, is_abandoned, name);
+    let consumers = &view.liveness.consumers;
+    let is_unserved = consumers.unserved_share(view.now, volume.id).is_some();
+    found.add(&rules::SHARE_UNSERVED, is_unserved, name);
+    if let Some(refused) = consumers.refused(view.now, volume) {
+        found.add(&rules::PUBLISH_REFUSED, refused.is_blocked(), || {
+            format!("{} (for node {})", name(), refused.node)
+        });
+    }
     if let Some(primary) = state.writer(volume) {
         found.add(&rules::STUCK, is_attachment_stuck(view, volume), || {
             format!("{} (attached by {})", name(), primary.client_name)

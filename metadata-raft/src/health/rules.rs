@@ -212,6 +212,34 @@ pub const STUCK: Rule = Rule {
     action: "Bring the client back. If it is gone for good, run `ashlar volume detach VOLUME`.",
 };
 
+pub const PUBLISH_REFUSED: Rule = Rule {
+    name: "AshlarPublishRefused",
+    severity: "warning",
+    wait: Duration::from_secs(5 * 60),
+    impact: Degraded,
+    summary: "Nodes keep requesting volumes that cannot be published to them",
+    action: "See the cause with `ashlar volume explain VOLUME`.",
+};
+
+pub const SHARE_UNSERVED: Rule = Rule {
+    name: "AshlarShareUnserved",
+    severity: "critical",
+    wait: Duration::from_secs(60),
+    impact: Impaired,
+    summary: "RWX file systems in use have no NFS server",
+    action: "See the cause with `ashlar volume explain VOLUME`.",
+};
+
+pub const COLOCATED: Rule = Rule {
+    name: "AshlarVolumesColocated",
+    severity: "warning",
+    wait: Duration::from_secs(15 * 60),
+    impact: Ok,
+    summary: "Volumes that should be in different failure domains share one",
+    action: "They move apart once another domain has space. For pinned or local volumes, give the \
+             pods an anti-affinity.",
+};
+
 pub const LOCKED: Rule = Rule {
     name: "AshlarVolumeLocked",
     severity: "critical",
@@ -351,6 +379,7 @@ pub const ALL: &[&Rule] = &[
     &STALLED,
     &NO_SLOTS,
     &LOCKED,
+    &SHARE_UNSERVED,
     &ERRORS,
     &UNMENDED,
     &DISK_FAILED,
@@ -370,11 +399,13 @@ pub const ALL: &[&Rule] = &[
     &UNKNOWN_REPLICAS,
     &DEGRADED,
     &STUCK,
+    &PUBLISH_REFUSED,
     &SCHEDULE,
     &BACKUP_CORRUPT,
     &MIRROR_LAG,
     &NO_ZONES,
     &UNPLACED,
+    &COLOCATED,
     &ZONES_UNUSED,
     &DISK_FULL,
     &FILE_IN_MEMORY,

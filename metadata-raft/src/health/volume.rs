@@ -84,6 +84,7 @@ enum Cause {
     Stalled,
     Opening,
     AbandonedLock,
+    NoShareServer,
     CutOff(DiskId),
 }
 
@@ -125,6 +126,7 @@ impl VolumeHealth {
             Cause::AbandonedLock => {
                 return "it is locked by an interrupted revert, restore or import".to_owned();
             }
+            Cause::NoShareServer => return "its file system has no NFS server".to_owned(),
             Cause::CutOff(disk) => format!("its client cannot reach {}", disk_name(view, disk)),
         };
         match self.status {
@@ -154,6 +156,9 @@ pub fn volume_health(view: &View<'_>, volume: &Volume) -> VolumeHealth {
     }
     if view.lock_abandoned_for(volume).is_some() {
         health.lower(Status::Waiting, Cause::AbandonedLock);
+    }
+    if (view.liveness.consumers.unserved_share(view.now, volume.id)).is_some() {
+        health.lower(Status::Waiting, Cause::NoShareServer);
     }
     if let blocks @ 1.. = view.state.scrub(volume.id).counts.unmended_blocks {
         health.lower(Status::Degraded, Cause::Unrecoverable(blocks));

@@ -23,6 +23,8 @@ pub(crate) enum Operation {
     Io,
     Writes,
     Attachment,
+    Publish,
+    Export,
     Replacement,
     Rebuild,
     Drain,
@@ -36,11 +38,13 @@ pub(crate) enum Operation {
 }
 
 impl Operation {
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 16] = [
         Self::Open,
         Self::Io,
         Self::Writes,
         Self::Attachment,
+        Self::Publish,
+        Self::Export,
         Self::Replacement,
         Self::Rebuild,
         Self::Drain,
@@ -60,6 +64,8 @@ impl Operation {
             Self::Io => "io",
             Self::Writes => "writes",
             Self::Attachment => "attachment",
+            Self::Publish => "publish",
+            Self::Export => "export",
             Self::Replacement => "replacement",
             Self::Rebuild => "rebuild",
             Self::Drain => "drain",
@@ -102,6 +108,8 @@ impl Wait {
             Operation::Io => troubles().map(|t| t.stall).max(),
             Operation::Attachment => (state.writer(volume))
                 .and_then(|primary| view.liveness.client_silence(view.now, primary.client)),
+            Operation::Publish => (view.liveness.consumers.refused(view.now, volume))
+                .map(|refused| refused.lasted(view.now)),
             Operation::Replacement => self.disk.and_then(|disk| view.disk_offline_for(disk)),
             Operation::Migration => state.migration(volume.id).map(|m| since(m.begun_unix_ms)),
             Operation::Scrub => state.scrub(volume.id).running.map(since),
@@ -119,6 +127,7 @@ pub(crate) fn of(view: &View<'_>, volume: &Volume) -> Vec<Wait> {
     let is_stalled = troubles().any(|t| t.is_stalled());
     let is_short = status == Status::Waiting || lacks_slots(view, volume);
     let mut snapshots = state.snapshots().of_volume(volume.id, SnapshotId::NIL);
+    let consumers = &view.liveness.consumers;
     let whole = [
         (Operation::Open, troubles().any(|t| t.opening().is_some())),
         (
@@ -127,6 +136,14 @@ pub(crate) fn of(view: &View<'_>, volume: &Volume) -> Vec<Wait> {
         ),
         (Operation::Writes, is_short),
         (Operation::Attachment, is_attachment_stuck(view, volume)),
+        (
+            Operation::Publish,
+            consumers.refused(view.now, volume).is_some(),
+        ),
+        (
+            Operation::Export,
+            consumers.unserved_share(view.now, volume.id).is_some(),
+        ),
         (Operation::Migration, state.migration(volume.id).is_some()),
         (Operation::Revert, volume.reverting.is_some()),
         (Operation::Snapshot, volume.is_snapshot_pending()),

@@ -231,7 +231,7 @@ impl State {
         self.volumes.get(&self.indexes.by_name(name)?)
     }
 
-    /// The volumes that were provisioned for a claim, given as `NAMESPACE/NAME`. It scans them all.
+    /// The volumes of a claim, given as `NAMESPACE/NAME`. It scans them all.
     pub(crate) fn volumes_of_claim<'a>(
         &'a self,
         claim: &'a str,

@@ -74,9 +74,9 @@ impl Volume {
         share_bytes(self.size_bytes, self.groups.len())
     }
 
-    /// The claim that it was provisioned for, as `NAMESPACE/NAME`.
+    /// The claim that it was last bound to or provisioned for, as `NAMESPACE/NAME`.
     pub(crate) fn claim(&self) -> Option<String> {
-        ashlar_proto::labels::claim(|key| self.labels.get(key))
+        ashlar_proto::unstable::claims::claim(self.id, |key| self.labels.get(key))
     }
 
     /// Every replica with its group's index.

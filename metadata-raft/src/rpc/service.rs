@@ -8,6 +8,7 @@ use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::rpc::metadata::metadata_server::Metadata;
 use ashlar_proto::unstable::control::disks_server::Disks;
 use ashlar_proto::unstable::control::locks_server::Locks;
+use ashlar_proto::unstable::control::shares_server::Shares;
 use ashlar_proto::unstable::control::upgrade_server::Upgrade;
 use ashlar_proto::unstable::control::{self, FinalizeRequest, FinalizeResponse};
 use ashlar_proto::unstable::upgrade::cluster_response;
@@ -156,6 +157,10 @@ routed_control!(Locks {
     locks::acquire_lock: AcquireLockRequest => AcquireLockResponse;
     locks::renew_lock: RenewLockRequest => RenewLockResponse;
     locks::discard_locked: DiscardLockedRequest => DiscardLockedResponse;
+});
+
+routed_control!(Shares {
+    publications::report_unserved_shares: ReportUnservedSharesRequest => ReportUnservedSharesResponse;
 });
 
 routed_control!(Disks {

@@ -12,6 +12,7 @@
 pub(crate) mod certificates;
 pub(crate) mod client_levels;
 pub(crate) mod client_trouble;
+mod consumers;
 pub mod data_paths;
 pub(crate) mod hosts;
 pub(crate) mod layers;
@@ -135,6 +136,7 @@ pub struct Liveness {
     pub(crate) hosts: BTreeMap<NodeId, Host>,
     pub(crate) client_trouble: ClientTrouble,
     pub(crate) client_certificates: certificates::ClientCertificates,
+    pub(crate) consumers: consumers::Consumers,
     pub(crate) locks: locks::Locks,
     pub(crate) unserved: unserved::Unserved,
     pub(crate) outages: Outages,

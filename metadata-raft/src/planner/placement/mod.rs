@@ -14,6 +14,7 @@
 //! - A disk without a free replica slot comes last. The volume lacks that replica until a slot is
 //!   free.
 
+pub(crate) mod affinity;
 pub(super) mod groups;
 pub mod growth;
 pub(crate) mod migration_space;

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_proto::ids::{DiskId, PoolId, ReplicaState};
 
+use super::affinity::{Rivals, Sets, pinned_at};
 use super::zones::{self, Zone, neighbors, zone_of};
 use super::{Candidate, Placed, candidates, takes_replicas};
 use crate::model::{Departure, Domain, Group, Pool, Refusal, Replica, State, Volume};
@@ -170,6 +171,8 @@ pub struct Placer<'a> {
     coming: Option<BTreeMap<DiskId, u64>>,
     pools: BTreeMap<PoolId, Offer<'a>>,
     placed: BTreeMap<DiskId, Placed>,
+    /// Collected when a volume of a set is first placed.
+    sets: Option<Sets<'a>>,
 }
 
 impl<'a> Placer<'a> {
@@ -183,6 +186,26 @@ impl<'a> Placer<'a> {
             coming: None,
             pools: BTreeMap::new(),
             placed: BTreeMap::new(),
+            sets: None,
+        }
+    }
+
+    pub(in crate::planner) fn sets(&mut self) -> &mut Sets<'a> {
+        let state = self.state;
+        self.sets.get_or_insert_with(|| Sets::new(state))
+    }
+
+    pub(in crate::planner) fn rivals(&mut self, volume: &Volume) -> Rivals<'a> {
+        match Sets::is_member(volume) {
+            true => self.sets().rivals(volume),
+            false => Rivals::default(),
+        }
+    }
+
+    /// Lets the later choices for a volume's set see a move.
+    pub(in crate::planner) fn record_move(&mut self, volume: &Volume, from: DiskId, to: DiskId) {
+        if Sets::is_member(volume) {
+            self.sets().record_move(volume, from, to);
         }
     }
 
@@ -210,6 +233,11 @@ impl<'a> Placer<'a> {
         };
         let (share, bytes) = (volume.share_bytes(), self.whole_bytes(volume, from));
         self.offer(bounds.pool);
+        let (pin, rivals) = (pinned_at(self.state, volume, from), self.rivals(volume));
+        // First the node that it is pinned to, then the domains with the fewest of its set.
+        let on_pin = pin.map(|node| (Some(node), usize::MAX));
+        let by_rivals = rivals.levels().into_iter().map(|most| (None, most));
+        let mut preferences = on_pin.into_iter().chain(by_rivals);
         let found = self.offered(&bounds).and_then(|offer| {
             let crowding = |zone| {
                 groups
@@ -218,17 +246,23 @@ impl<'a> Placer<'a> {
                     .sum::<usize>()
             };
             let levels: BTreeSet<_> = offer.zones.iter().map(|zone| crowding(*zone)).collect();
-            levels.iter().find_map(|most| {
-                self.first(offer, share, wanted, |c| {
-                    let is_apart =
-                        levels.len() == 1 || Some(c.disk.id) == wanted || crowding(c.zone) <= *most;
-                    is_apart && c.holds(bytes) && self.may_get(&bounds, volume, c)
+            preferences.find_map(|(node, rivals_max)| {
+                levels.iter().find_map(|most| {
+                    self.first(offer, share, wanted, |c| {
+                        let is_preferred = node.is_none_or(|node| node == c.disk.node)
+                            && rivals.count(&c.domain) <= rivals_max
+                            && (levels.len() == 1 || crowding(c.zone) <= *most);
+                        (is_preferred || Some(c.disk.id) == wanted)
+                            && c.holds(bytes)
+                            && self.may_get(&bounds, volume, c)
+                    })
                 })
             })
         });
         match found {
             Some(Place::On(disk)) => {
                 self.count(disk, share, bytes);
+                self.record_move(volume, from, disk);
                 Place::On(disk)
             }
             Some(place) => place,
@@ -350,6 +384,12 @@ impl<'a> Placer<'a> {
     ) -> Result<Vec<Candidate<'a>>, Refusal> {
         let bounds = self.bounds(volume, groups, from)?;
         self.offer(bounds.pool);
+        let (pin, rivals) = (pinned_at(self.state, volume, from), self.rivals(volume));
+        let domain = self.state.domain_of(bounds.pool.spec.failure_domain, from);
+        let rivals_max = domain.map_or(0, |domain| rivals.count(&domain));
+        let keeps_affinity = |c: &&Candidate<'_>| {
+            pin.is_none_or(|node| node == c.disk.node) && rivals.count(&c.domain) <= rivals_max
+        };
         let disks = self.offered(&bounds).into_iter().flat_map(|o| &o.disks);
         // Only a disk under pressure gives up a replica at the cost of a zone.
         let is_urgent = disks
@@ -364,7 +404,7 @@ impl<'a> Placer<'a> {
         };
         let fits =
             disks.filter(|c| self.may_get(&bounds, volume, c) && !(keeps_zones && crowds(c.zone)));
-        Ok(fits.cloned().collect())
+        Ok(fits.filter(keeps_affinity).cloned().collect())
     }
 
     /// Whether a schedulable online disk could take the replica on `from` if it had space.

@@ -10,9 +10,14 @@ use ashlar_proto::ids::{DiskId, NodeId};
 use super::{Leaving, has, leaving};
 use crate::model::{Departure, Group, Replica, State, Volume};
 use crate::planner::DiskView;
+use crate::planner::placement::affinity::pinned_at;
 
-/// The in-sync replicas that a group must keep while a node is away on purpose.
-pub(crate) fn replicas_needed(volume: &Volume) -> usize {
+/// The in-sync replicas that a group must keep while the node of `disk` is away on purpose.
+pub(crate) fn replicas_needed(state: &State, volume: &Volume, disk: DiskId) -> usize {
+    // Its pod is away too, so nothing waits for the volume (Y2).
+    if pinned_at(state, volume, disk).is_some() {
+        return usize::from(volume.replicas > 1);
+    }
     let for_writes = if volume.hidden {
         1
     } else {
@@ -45,7 +50,7 @@ fn must_leave(state: &State, view: &dyn DiskView, volume: &Volume, disk: DiskId)
     let stays = |replica: &&Replica| stays(state, view, replica.destination(), node);
     let is_short = |group: &Group| {
         let staying = group.iter().filter(stays).map(Replica::destination);
-        staying.collect::<BTreeSet<_>>().len() < replicas_needed(volume)
+        staying.collect::<BTreeSet<_>>().len() < replicas_needed(state, volume, disk)
     };
     let parent = volume.parent.filter(|_| volume.inherits_on(disk));
     let parent = parent.and_then(|parent| state.volume(parent.volume));

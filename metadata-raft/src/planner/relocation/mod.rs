@@ -7,8 +7,8 @@
 //!
 //! Invariants:
 //! - The order is: lost disks and `last_replica`, targets without space or without a disk, draining
-//!   disks, `departure`, `family`, `anti_affinity`, `zone_spread`, `migrate`, `spread`. `locality`
-//!   and `rebalance` wait while any of these waits. `full_disk` comes last, and never waits.
+//!   disks, `departure`, `family`, `anti_affinity`, `sets`, `zone_spread`, `migrate`, `spread`.
+//!   `locality` and `rebalance` wait while any of these waits. `full_disk` comes last, and never waits.
 //! - Groups with the fewest live in-sync replicas come first, and clones after all other volumes.
 //!   Ids break ties.
 //! - A parent moves before its clones, and its old replica is kept until they have left
@@ -27,6 +27,7 @@ pub(crate) mod last_replica;
 pub mod locality;
 pub mod migrate;
 pub mod rebalance;
+mod sets;
 mod spread;
 mod zone_spread;
 
@@ -237,6 +238,7 @@ pub(crate) fn plan_families(
         let separating = &mut balancing.separating;
         let found = separating.look(state, view, &unfit, anti_affinity::LOOKED_AT);
         round.empty(in_one_domain(state, view, &found), Reason::Separated);
+        round.separate_sets();
         round.spread_over_zones();
     }
     let Round {

@@ -59,7 +59,7 @@ impl Round<'_> {
         zone.is_some() && changes.clone().any(|c| c.is_lt()) && changes.all(|c| c.is_le())
     }
 
-    fn may_spread(&self, volume: &Volume, from: DiskId) -> bool {
+    pub(super) fn may_spread(&self, volume: &Volume, from: DiskId) -> bool {
         let is_busy = self.about_to_move.contains(&volume.id) || (self.kept)(volume.id);
         !is_busy
             && !volume.inherits_on(from)

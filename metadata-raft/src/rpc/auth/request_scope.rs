@@ -8,7 +8,7 @@ use ashlar_proto::ids::{DiskId, NodeId, SnapshotId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::unstable::control::{
     AcquireLockRequest, DiscardLockedRequest, FinalizeRequest, LockMode, RenewLockRequest,
-    ReportUnservedRequest,
+    ReportUnservedRequest, ReportUnservedSharesRequest,
 };
 
 use crate::model::{Departure, State, validate};
@@ -264,6 +264,14 @@ impl Scoped for ReportUnservedRequest {
     fn scope(&self) -> Scope<'_> {
         let name = &self.node_name;
         Scope::READS.by(Actor::Registering { name, node: &[] })
+    }
+}
+
+impl Scoped for ReportUnservedSharesRequest {
+    const METHOD: &'static str = "ashlar.control.v1.Shares/ReportUnservedShares";
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::READS
     }
 }
 

@@ -1,8 +1,11 @@
 //! RPCs that publish, unpublish and detach volumes, and record their format.
 
+use std::time::Instant;
+
 use ashlar_proto::ids::ClientId;
 use ashlar_proto::rpc::metadata as pb;
-use tonic::Status;
+use ashlar_proto::unstable::control::{ReportUnservedSharesRequest, ReportUnservedSharesResponse};
+use tonic::{Code, Status};
 
 use super::propose_volume;
 use crate::consensus::fault::Fault;
@@ -19,12 +22,37 @@ pub(crate) async fn publish_volume(
     let volume = volume_id(&request.volume_id)?;
     let operation = Operation::PublishVolume {
         volume,
-        node: request.node_name,
+        node: request.node_name.clone(),
         mode: mode(request.mode)?,
     };
     let key = convert::request_key(&request.request_id)?;
     vacate(cx, volume, None).await?;
-    propose_volume(cx, key, operation).await
+    let outcome = propose_volume(cx, key, operation).await;
+    let found = cx.consensus.state().volume(volume).cloned();
+    let (node, consumers) = (&request.node_name, &mut cx.leader.liveness().consumers);
+    match (&outcome, found) {
+        (Ok(_), _) => consumers.settle(volume, node),
+        (Err(Fault::Status(status)), Some(found)) if status.code() != Code::Unavailable => {
+            consumers.refuse(Instant::now(), &found, node, status.message());
+        }
+        (Err(_), _) => {}
+    }
+    outcome
+}
+
+pub(crate) async fn report_unserved_shares(
+    cx: &Context,
+    request: ReportUnservedSharesRequest,
+) -> Result<ReportUnservedSharesResponse, Fault> {
+    if !cx.consensus.is_leader() {
+        return Err(Fault::NotLeader);
+    }
+    let shares = request.shares.iter();
+    let shares = shares.map(|share| Ok((volume_id(&share.volume_id)?, share.reason.as_str())));
+    let shares = shares.collect::<Result<_, Status>>()?;
+    let consumers = &mut cx.leader.liveness().consumers;
+    consumers.hear_shares(Instant::now(), shares);
+    Ok(ReportUnservedSharesResponse {})
 }
 
 pub(crate) async fn unpublish_volume(
@@ -34,10 +62,11 @@ pub(crate) async fn unpublish_volume(
     let id = volume_id(&request.volume_id)?;
     let operation = Operation::UnpublishVolume {
         volume: id,
-        node: request.node_name,
+        node: request.node_name.clone(),
     };
     let key = convert::request_key(&request.request_id)?;
     let volume = propose_volume(cx, key, operation).await?;
+    (cx.leader.liveness().consumers).settle(id, &request.node_name);
     await_revocation(cx, id, volume.revision).await?;
     Ok(volume)
 }

@@ -210,3 +210,53 @@ fn a_replica_is_replaced_although_no_leader_lasts_for_the_replacement_time() {
     });
     check(&c, "data");
 }
+
+fn conditions(cluster: &Cluster) -> String {
+    cluster.json(&["cluster", "status"])["conditions"].to_string()
+}
+
+#[test]
+fn a_pinned_volume_stays_through_a_drain_and_a_set_keeps_apart() {
+    let c = cluster(1, 3, None);
+    let others = ["node-2", "node-3"];
+    others
+        .iter()
+        .for_each(|node| drop(set(&c, node, Departure::Cordoned)));
+    for volume in ["pinned", "free"] {
+        create(&c, volume, "16MiB", 1);
+        c.ok(&["volume", "label", volume, "ashlar.io/anti-affinity=db"]);
+    }
+    let pin = [
+        "csi.ashlar.io/name=pinned",
+        "csi.ashlar.io/pinnedNode=node-1",
+        "csi.ashlar.io/placement=local",
+    ];
+    c.ok(&[&["volume", "label", "pinned"][..], &pin].concat());
+    wait_until("the condition", LIMIT, || {
+        conditions(&c)
+            .contains("AshlarVolumesColocated")
+            .then_some(())
+    });
+
+    others
+        .iter()
+        .for_each(|node| drop(set(&c, node, Departure::None)));
+    wait_until("the separation", LIMIT, || {
+        (!conditions(&c).contains("AshlarVolumesColocated")).then_some(())
+    });
+    assert_ne!(nodes_of(&c, "free"), ["node-1"]);
+    wait_approved(&c, "node-1");
+    assert_eq!(nodes_of(&c, "pinned"), ["node-1"]);
+    daemon(&c, "kill", "node-1");
+
+    // With no other domain left, the set delays no drain.
+    create(&c, "third", "16MiB", 1);
+    c.ok(&["volume", "label", "third", "ashlar.io/anti-affinity=db"]);
+    let leaving = &nodes_of(&c, "free")[0];
+    wait_approved(&c, leaving);
+    daemon(&c, "kill", leaving);
+    check(&c, "free");
+    check(&c, "third");
+    daemon(&c, "start", "node-1");
+    check(&c, "pinned");
+}
