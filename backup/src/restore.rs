@@ -14,6 +14,7 @@ use ashlar_platform::random::request_id;
 use ashlar_platform::unstable::ProcessMutant;
 use ashlar_proto::ids::{ClientId, SnapshotId};
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::affinity;
 use ashlar_proto::unstable::backup_order;
 use ashlar_proto::unstable::settings::{self, RESTORED_FROM};
 use nbd_client::block_io::{BlockHost, BlockIo};
@@ -33,7 +34,10 @@ const UNFINISHED: &str =
 const SELECT_BY_ID: &str = "run `ashlar backup list`, and select a backup by its id";
 
 /// Labels that tie the original volume to its claim, and are not restored.
-const CLAIM_LABELS: [&str; 4] = [
+const CLAIM_LABELS: [&str; 7] = [
+    affinity::PINNED_NODE,
+    affinity::SET,
+    affinity::INSTANCE,
     ashlar_proto::backup_request::SOURCE_LABEL,
     "csi.ashlar.io/name",
     "csi.storage.k8s.io/pv/name",

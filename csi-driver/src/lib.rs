@@ -35,6 +35,25 @@ pub mod params;
 pub mod rwx;
 pub mod server;
 
+/// Items for this crate's binary. They may change in any release.
+#[doc(hidden)]
+pub mod unstable {
+    use crate::kubernetes::Account;
+    use crate::server::{self, Options, ServeError};
+
+    /// As [`server::serve`]. With an account, the controller also follows Kubernetes' objects.
+    ///
+    /// # Errors
+    /// See [`ServeError`].
+    pub async fn serve_in_kubernetes(
+        options: Options,
+        account: Option<Account>,
+        shutdown: impl Future<Output = ()> + Send,
+    ) -> Result<(), ServeError> {
+        server::serve_in_kubernetes(options, account, shutdown).await
+    }
+}
+
 pub use ashlar_csi_spec as rpc;
 #[doc(hidden)]
 pub use compat::*;

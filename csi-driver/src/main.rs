@@ -19,7 +19,8 @@ use csi_driver::node::NodeOptions;
 use csi_driver::rwx;
 use csi_driver::rwx::controller::ShareOptions;
 use csi_driver::server::listener;
-use csi_driver::server::{NodeConfig, Options, serve};
+use csi_driver::server::{NodeConfig, Options};
+use csi_driver::unstable::serve_in_kubernetes;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Run the Ashlar CSI driver.
@@ -78,8 +79,8 @@ struct Arguments {
 // The controllers that use the Kubernetes API. No doc comment: clap would make it the description of the program.
 #[derive(clap::Args, Debug)]
 struct KubernetesArguments {
-    /// Use this Kubernetes API server, such as https://kubernetes.default.svc, to run the servers
-    /// of RWX file systems and for --pod-failover (modes controller and all).
+    /// Use this Kubernetes API server, such as https://kubernetes.default.svc, to release stale
+    /// publications, run the servers of RWX file systems and for --pod-failover (modes controller and all).
     #[arg(long, value_name = "URL")]
     kubernetes: Option<String>,
     /// Read the service account (token, namespace and ca.crt) from this directory.
@@ -202,6 +203,7 @@ fn main() -> anyhow::Result<()> {
     let _telemetry = arguments
         .telemetry
         .start("csi-driver", &arguments.log, None)?;
+    let account = arguments.kubernetes.account();
     let options = options(arguments)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -218,7 +220,7 @@ fn main() -> anyhow::Result<()> {
             }
             tracing::info!("stopping");
         };
-        serve(options, shutdown).await?;
+        serve_in_kubernetes(options, account, shutdown).await?;
         Ok(())
     });
     // A thread that asks a silent name server, or a file system that hangs, is not waited for.

@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use ashlar_proto::labels::{self, BOUND_CLAIM, BOUND_VOLUME};
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::unstable::backup_order::BASE_LABEL;
 use futures::StreamExt as _;
@@ -39,12 +38,8 @@ struct Entry {
 impl Entry {
     fn new(manifest: &Manifest) -> Self {
         let origin = &manifest.origin;
-        let label = |name: &str| origin.labels.get(name);
-        let is_own = label(BOUND_VOLUME) == Some(&origin.volume_id.to_string());
-        let bound = label(BOUND_CLAIM).filter(|_| is_own).cloned();
         let base = (manifest.base).map(|id| (BASE_LABEL.to_owned(), id.to_string()));
         let info = pb::BackupInfo {
-            claim: bound.or_else(|| labels::claim(label)).unwrap_or_default(),
             labels: origin.labels.clone().into_iter().chain(base).collect(),
             pool: origin.pool.clone(),
             replicas: origin.replicas,

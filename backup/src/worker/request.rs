@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use ashlar_proto::backup_request::{MARKER, SOURCE_LABEL};
+use ashlar_proto::ids::VolumeId;
 use ashlar_proto::labels::CLAIM_REQUEST;
 use ashlar_proto::rpc::metadata::{self as pb, BackupAction};
 use uuid::Uuid;
@@ -151,7 +152,11 @@ pub(super) fn info(manifest: &Manifest) -> pb::BackupInfo {
         size_bytes: manifest.size_bytes,
         snapshot_unix_ms: origin.snapshot_unix_ms,
         schedule: manifest.schedule.clone().unwrap_or_default(),
-        claim: ashlar_proto::labels::claim(label).unwrap_or_default(),
+        claim: ashlar_proto::unstable::claims::claim(
+            VolumeId(origin.volume_id.into_bytes()),
+            label,
+        )
+        .unwrap_or_default(),
         encrypted_volume: label("csi.ashlar.io/encryption").is_some(),
         cluster_id: origin.cluster_id.into(),
         labels: request.into_iter().collect(),

@@ -12,9 +12,12 @@ use ashlar_platform::grpc::{CallError, ConnectOptions, FailoverClient, RetryPoli
 use ashlar_platform::identity::Tls;
 use ashlar_platform::os::random::request_id;
 use ashlar_platform::telemetry::carry;
+use ashlar_platform::unstable::call_any_service;
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::rpc::metadata::metadata_client::MetadataClient;
+use ashlar_proto::unstable::control::shares_client::SharesClient;
+use ashlar_proto::unstable::control::{ReportUnservedSharesRequest, UnservedShare};
 use ashlar_proto::weight::Weight;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
@@ -161,6 +164,36 @@ impl Metadata {
         })
         .await
         .map(drop)
+    }
+
+    pub(crate) async fn volumes(&self) -> Result<Vec<pb::Volume>> {
+        let (mut volumes, mut request) = (Vec::new(), pb::ListVolumesRequest::default());
+        loop {
+            let page = self.ask("list the volumes", request.clone(), async |mut c, q| {
+                c.list_volumes(q).await
+            });
+            let page = page.await?;
+            volumes.extend(page.volumes);
+            if page.next_page_token.is_empty() {
+                return Ok(volumes);
+            }
+            request.page_token = page.next_page_token;
+        }
+    }
+
+    pub(crate) async fn report_unserved_shares(&self, shares: Vec<UnservedShare>) -> Result<()> {
+        const OPERATION: &str = "report the RWX file systems without a server";
+        let request = ReportUnservedSharesRequest { shares };
+        let send = |channel| {
+            let request = request.clone();
+            async move {
+                SharesClient::new(channel)
+                    .report_unserved_shares(request)
+                    .await
+            }
+        };
+        let result = call_any_service(&self.0, &RETRY, OPERATION, send).await;
+        result.map(drop).map_err(|e| self.error(OPERATION, e))
     }
 
     /// Every pool.

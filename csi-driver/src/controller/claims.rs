@@ -1,16 +1,75 @@
 //! The record of a claim on its volume, and the search for a new claim's latest backup
 //! (docs/internals/claim-restore.md, P1 and P3).
 
-use ashlar_proto::labels::{CLAIM_ACCESS_MODES, CLAIM_FS_TYPE, CLAIM_VOLUME_MODE};
+use std::collections::{BTreeMap, HashMap};
+
+use ashlar_kube::events::EventType;
+use ashlar_proto::backup_request::SOURCE_LABEL;
+use ashlar_proto::labels::{
+    CLAIM_ACCESS_MODES, CLAIM_FS_TYPE, CLAIM_NAME, CLAIM_NAMESPACE, CLAIM_VOLUME_MODE,
+};
 use ashlar_proto::rpc::metadata as pb;
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::storage::v1::StorageClass;
+use kube::Resource as _;
 use sha2::{Digest as _, Sha256};
 use tonic::Status;
 
 use super::backups::submit;
 use crate::clients::metadata::Metadata;
 use crate::error::{Error, Result};
+use crate::kubernetes::{Kubernetes, When as _};
 use crate::params::restore::Policy;
 use crate::params::validate::{Access, Capability, Mode};
+
+/// The claim of a volume that may start from a backup.
+pub(super) struct Claim<'a> {
+    kubernetes: &'a Kubernetes,
+    object: PersistentVolumeClaim,
+}
+
+impl<'a> Claim<'a> {
+    /// Reads the claim that a request's parameters name, if any.
+    pub async fn read(
+        kubernetes: &'a Kubernetes,
+        parameters: &HashMap<String, String>,
+    ) -> Result<Option<Self>> {
+        let named = (parameters.get(CLAIM_NAMESPACE)).zip(parameters.get(CLAIM_NAME));
+        let Some((namespace, name)) = named else {
+            return Ok(None);
+        };
+        let found = kubernetes.api.within(namespace).get(name).await;
+        let found = found.map_err(|e| e.when(format!("read claim {namespace}/{name}")))?;
+        Ok(found.map(|object| Self { kubernetes, object }))
+    }
+
+    pub async fn class_annotations(&self) -> Result<BTreeMap<String, String>> {
+        let spec = self.object.spec.as_ref();
+        let name = spec.and_then(|spec| spec.storage_class_name.as_deref());
+        let Some(name) = name.filter(|name| !name.is_empty()) else {
+            return Ok(BTreeMap::new());
+        };
+        let class = self.kubernetes.api.all::<StorageClass>().get(name).await;
+        let class = class.and_then(|class| class.ok_or(ashlar_kube::ApiError::Missing));
+        let class = class.map_err(|e| e.when(format!("read StorageClass {name}")))?;
+        Ok(class.metadata.annotations.unwrap_or_default())
+    }
+
+    /// Sends an event that says whether the volume was restored or started empty.
+    pub fn announce_source(&self, volume: &pb::Volume) {
+        let (reason, note) = match volume.labels.get(SOURCE_LABEL) {
+            Some(id) => ("RestoredFromBackup", format!("Restored from backup {id}")),
+            None => (
+                "StartedEmpty",
+                "Started empty: the repository has no backup of this claim from a cluster that \
+                 the StorageClass does not ignore"
+                    .to_owned(),
+            ),
+        };
+        let claim = self.object.object_ref(&());
+        (self.kubernetes.events).send(claim, EventType::Normal, reason, note);
+    }
+}
 
 /// The labels that record how a claim uses its volume. The operator adds the class.
 pub(super) fn labels(capabilities: &[Capability]) -> Vec<(String, String)> {

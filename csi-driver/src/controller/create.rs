@@ -12,10 +12,12 @@ use ashlar_proto::backup_request::SOURCE_LABEL;
 use ashlar_proto::ids::SnapshotId;
 use ashlar_proto::placement::Placement;
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::affinity::PINNED_NODE;
 use ashlar_proto::weight::Weight;
 use tonic::{Code, Status};
 
 use super::backups::Backup;
+use super::claims::Claim;
 use super::source::Source;
 use super::{ControllerService, claims, csi_volume, snapshot_common};
 use crate::clients::metadata::Metadata;
@@ -23,7 +25,7 @@ use crate::error::{Error, Result};
 use crate::params::attributes_class::Attributes;
 use crate::params::restore::Policy;
 use crate::params::storage_class::{NAME_LABEL, Parameters};
-use crate::params::validate::{Access, Capability, Range};
+use crate::params::validate::{Access, Capability, Mode, Range};
 use crate::params::{topology, validate, volume_id};
 use crate::rpc;
 use crate::rwx;
@@ -85,6 +87,14 @@ impl Wish {
         }
         let near = topology::wanted_node(request.accessibility_requirements.as_ref())?;
         let placement = attributes.or(parameters.attributes).placement;
+        let is_for_many = |c: &Capability| matches!(c.mode, Mode::ManyWriters | Mode::ManyReaders);
+        if attributes.or(parameters.attributes).is_pinned() && capabilities.iter().any(is_for_many)
+        {
+            return Err(Error::invalid(
+                "parameters[placement]",
+                "pinned ties a volume to one node: use ReadWriteOnce or ReadWriteOncePod",
+            ));
+        }
         if placement == Some(Placement::Local) && near.is_none() {
             let field = match attributes.placement {
                 Some(_) => "mutable_parameters",
@@ -93,7 +103,7 @@ impl Wish {
             return Err(Error::invalid(
                 format!("{field}[placement]"),
                 format!(
-                    "local requires the consuming node ({} in accessibility_requirements): \
+                    "local and pinned require the consuming node ({} in accessibility_requirements): \
                      set volumeBindingMode WaitForFirstConsumer in the StorageClass",
                     topology::NODE_KEY
                 ),
@@ -187,6 +197,11 @@ impl Wish {
         }
         if !fixed.fits(&volume) {
             return differs("placement, replica count, weight or QoS limit");
+        }
+        // The scheduler may have chosen another node since. The response names the first.
+        let is_pinned = self.attributes.or(parameters.attributes).is_pinned();
+        if labels.remove(PINNED_NODE).is_some() != is_pinned {
+            return differs("placement");
         }
         // Names in Kubernetes are for people, and the placement was compared; everything else of ours must agree.
         labels.retain(|key, _| key.starts_with("csi.ashlar.io/") && key != Placement::LABEL);
@@ -406,6 +421,8 @@ impl Wish {
         let placement = attributes.placement.unwrap_or_default();
         let mut labels = self.parameters.labels(&self.csi_name);
         labels.extend(placement.label());
+        let pin = self.near.clone().filter(|_| attributes.is_pinned());
+        labels.extend(pin.map(|node| (PINNED_NODE.to_owned(), node)));
         if labels.contains_key(ashlar_proto::labels::CLAIM_NAME) {
             labels.extend(claims::labels(&self.capabilities));
         }
@@ -544,9 +561,17 @@ impl ControllerService {
         &self,
         request: rpc::CreateVolumeRequest,
     ) -> Result<rpc::CreateVolumeResponse> {
-        let wish = Wish::parse(&request)?;
+        let mut wish = Wish::parse(&request)?;
         if self.shares.is_none() && wish.parameters.share_server.is_some() {
             return Err(rwx::controller::not_offered());
+        }
+        let may_restore = wish.policy.is_some() || wish.backup.is_some();
+        let claim = match self.kubernetes.as_ref().filter(|_| may_restore) {
+            Some(kubernetes) => Claim::read(kubernetes, &request.parameters).await?,
+            None => None,
+        };
+        if let (Some(policy), Some(claim)) = (&mut wish.policy, &claim) {
+            policy.extend(&claim.class_annotations().await?)?;
         }
         let metadata = self.metadata.clone();
         let key = wish.name.clone();
@@ -554,6 +579,9 @@ impl ControllerService {
             .locks
             .run(&key, async move { wish.fulfil(&metadata).await })
             .await?;
+        if let Some(claim) = claim {
+            claim.announce_source(&volume);
+        }
         let mut volume = csi_volume(&volume);
         // A backup that the class selected is no source that the caller knows.
         if request.volume_content_source.is_none() {

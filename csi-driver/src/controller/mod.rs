@@ -15,6 +15,7 @@ pub mod snapshot_common;
 pub mod snapshot_metadata;
 mod snapshots;
 mod source;
+mod stale;
 mod volumes;
 
 #[doc(hidden)]
@@ -24,13 +25,15 @@ use std::collections::HashMap;
 
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::affinity::PINNED_NODE;
 use tonic::{Request, Response, Status};
 
 use crate::clients::metadata::Metadata;
 use crate::error::Result;
+use crate::kubernetes::Kubernetes;
 use crate::locks::Locks;
 use crate::params::storage_class::context_of_labels;
-use crate::params::{validate, volume_id};
+use crate::params::{topology, validate, volume_id};
 use crate::rpc::controller_server::Controller;
 use crate::rpc::controller_service_capability::rpc::Type as Capability;
 use crate::rpc::{self, ControllerServiceCapability, controller_service_capability};
@@ -64,6 +67,7 @@ pub struct ControllerService {
     last_inventory: capacity::LastInventory,
     /// None: no Kubernetes API is known, and no file system can be shared.
     shares: Option<Shares>,
+    kubernetes: Option<Kubernetes>,
 }
 
 type Answer<T> = std::result::Result<Response<T>, Status>;
@@ -76,7 +80,13 @@ impl ControllerService {
             locks: Locks::default(),
             last_inventory: capacity::LastInventory::default(),
             shares,
+            kubernetes: None,
         }
+    }
+
+    /// Lets it read claims and their classes, and send events about them.
+    pub(crate) fn with_kubernetes(self, kubernetes: Option<Kubernetes>) -> Self {
+        Self { kubernetes, ..self }
     }
 
     /// The answer to what changes how much room there is.
@@ -86,14 +96,17 @@ impl ControllerService {
     }
 }
 
-/// A volume as CSI sees it. No topology: it can be used from every node.
+/// A volume as CSI sees it. Only a pinned one has a topology.
 fn csi_volume(volume: &pb::Volume) -> rpc::Volume {
+    let pinned = volume.labels.get(PINNED_NODE).map(|node| rpc::Topology {
+        segments: topology::segments(node, None),
+    });
     rpc::Volume {
         capacity_bytes: validate::signed(volume.size_bytes),
         volume_id: volume_id::format(&volume.volume_id),
         volume_context: context_of_labels(&volume.labels),
         content_source: source::content_source(volume),
-        accessible_topology: Vec::new(),
+        accessible_topology: Vec::from_iter(pinned),
     }
 }
 

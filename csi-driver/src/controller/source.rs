@@ -5,6 +5,7 @@
 
 use ashlar_proto::backup_request::SOURCE_LABEL;
 use ashlar_proto::ids::{SnapshotId, VolumeId};
+use ashlar_proto::labels::{CLAIM_REQUEST, requested_bytes};
 use ashlar_proto::rpc::metadata as pb;
 use pb::create_volume_request::Source as Asked;
 
@@ -159,7 +160,20 @@ impl Backup {
         };
         let found = self.find(metadata).await?.ok_or_else(absent)?;
         check_encryption(Some(found.encrypted_volume), encrypted)?;
-        size_for(found.size_bytes, range, min)
+        // The claim that was backed up may have requested less than its volume had.
+        let requested = requested_bytes(found.labels.get(CLAIM_REQUEST), found.size_bytes);
+        let raise = |bytes| {
+            if bytes < requested {
+                bytes
+            } else {
+                found.size_bytes.max(bytes)
+            }
+        };
+        let range = Range {
+            required: range.required.map(raise),
+            limit: range.limit,
+        };
+        size_for(found.size_bytes, &range, min)
     }
 }
 

@@ -8,7 +8,9 @@
 //! - Pods do not write to the bare device of a volume whose format is to be done again.
 
 use ashlar_platform::os::random::request_id;
+use ashlar_proto::backup_request::SOURCE_LABEL;
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::settings::RESTORED_FROM;
 
 use super::{Device, NodeService, Staging};
 use crate::error::{Error, Result};
@@ -43,11 +45,14 @@ pub(super) struct Wanted {
     pub read_only: bool,
 }
 
-/// Whether a volume is a clone that keeps its source's file system, whichever its class names.
+/// Whether a volume is a clone or a restore that keeps its source's file system, whichever its class names.
 pub(super) fn inherits_file_system(volume: &pb::Volume) -> bool {
     let is_clone = !volume.source_snapshot_id.is_empty() || !volume.source_volume_id.is_empty();
     let state = volume.format.as_ref().map(pb::VolumeFormat::state);
-    is_clone && state != Some(pb::FormatState::Formatting)
+    let is_restored = [SOURCE_LABEL, RESTORED_FROM]
+        .iter()
+        .any(|l| volume.labels.contains_key(*l));
+    (is_clone || is_restored) && state != Some(pb::FormatState::Formatting)
 }
 
 /// Decides; `why not` is a text for an operator.

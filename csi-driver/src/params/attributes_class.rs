@@ -17,7 +17,7 @@ use ashlar_proto::weight::Weight;
 use crate::error::{Error, Result};
 
 /// The parameters, for messages.
-pub const ACCEPTED: &str = "replicas (1 to 5), minReplicas (1 to replicas), placement (spread or local), readIops \
+pub const ACCEPTED: &str = "replicas (1 to 5), minReplicas (1 to replicas), placement (spread, local or pinned), readIops \
      and writeIops (requests per second), readBandwidth and writeBandwidth (bytes per second, \
      as in 100Mi), burstSeconds (1 to 3600), weight (1 to 1000); 0 or none removes a QoS limit";
 
@@ -49,6 +49,8 @@ pub struct Attributes {
     write_bandwidth: Option<u64>,
     burst_seconds: Option<u32>,
     weight: Option<Weight>,
+    /// The placement is `pinned`: local, and with node affinity.
+    is_pinned: bool,
 }
 
 impl Attributes {
@@ -65,6 +67,13 @@ impl Attributes {
                     format!("unknown parameter; accepted: {ACCEPTED}"),
                 ));
             }
+        }
+        if attributes.is_pinned {
+            return Err(Error::invalid(
+                format!("{FIELD}[{PLACEMENT}]"),
+                "pinned can be set only in a StorageClass, because the node affinity of a \
+                 PersistentVolume is immutable",
+            ));
         }
         attributes.check(FIELD)?;
         Ok(attributes)
@@ -91,10 +100,13 @@ impl Attributes {
         match key {
             REPLICAS => self.replicas = Some(count(REPLICAS_MAX)?),
             MIN_REPLICAS => self.min_replicas = Some(count(REPLICAS_MAX)?),
+            PLACEMENT if value == "pinned" => {
+                (self.placement, self.is_pinned) = (Some(Placement::Local), true);
+            }
             PLACEMENT => {
                 let placement = settings::PLACEMENT
                     .parse(value)
-                    .map_err(|e| bad(e.accepted))?;
+                    .map_err(|e| bad(&format!("{}, pinned", e.accepted)))?;
                 self.placement = Some(placement);
             }
             READ_IOPS => self.read_iops = Some(limit(digits, NUMBER)?),
@@ -135,6 +147,7 @@ impl Attributes {
             write_bandwidth: self.write_bandwidth.or(others.write_bandwidth),
             burst_seconds: self.burst_seconds.or(others.burst_seconds),
             weight: self.weight.or(others.weight),
+            is_pinned: self.is_pinned || others.is_pinned,
         }
     }
 
@@ -155,6 +168,7 @@ impl Attributes {
             write_bandwidth: left(self.write_bandwidth, others.write_bandwidth),
             burst_seconds: left(self.burst_seconds, others.burst_seconds),
             weight: left(self.weight, others.weight),
+            is_pinned: self.is_pinned && others.placement.is_none(),
         }
     }
 
@@ -168,6 +182,10 @@ impl Attributes {
             burst_seconds: self.burst_seconds.unwrap_or(0),
         };
         (!limits.is_none()).then(|| limits.normal().into())
+    }
+
+    pub(crate) fn is_pinned(&self) -> bool {
+        self.is_pinned
     }
 
     /// The weight, if they name one.

@@ -1,7 +1,7 @@
 //! The StorageClass parameters with which a new claim starts from its latest backup, and the choice
 //! of that backup (docs/internals/claim-restore.md, P4).
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::SystemTime;
 
 use ashlar_proto::labels;
@@ -14,6 +14,10 @@ use crate::error::{Error, Result};
 const ENABLE: &str = "restoreFromBackup";
 const CLUSTERS: &str = "restoreClusters";
 const IGNORED: &str = "restoreIgnoreClusters";
+
+/// Annotations of a StorageClass that add to the two lists. Unlike parameters, they can be edited.
+const CLUSTERS_ANNOTATION: &str = "ashlar.io/restore-clusters";
+const IGNORED_ANNOTATION: &str = "ashlar.io/restore-ignore-clusters";
 
 /// For messages.
 pub(crate) const ACCEPTED: &str = "restoreFromBackup (true or false), restoreClusters (cluster \
@@ -39,21 +43,12 @@ impl Policy {
     pub fn parse(parameters: &HashMap<String, String>) -> Result<Option<Self>> {
         let invalid = |key: &str, why: &str| Error::invalid(format!("parameters[{key}]"), why);
         let value = |key: &str| parameters.get(key).map(|text| text.trim());
-        let ids = |key: &str| -> Result<BTreeSet<Uuid>> {
-            let words = value(key).unwrap_or_default().split(',').map(str::trim);
-            let ids = words.filter(|word| !word.is_empty()).map(Uuid::parse_str);
-            ids.collect::<std::result::Result<_, _>>().map_err(|_| {
-                let why = "must be comma-separated cluster ids, as in `ashlar backup claims`";
-                invalid(key, why)
-            })
-        };
-        let policy = Self {
+        let mut policy = Self {
             claim: labels::claim(|key| parameters.get(key)),
-            clusters: ids(CLUSTERS)?,
-            ignored: (value(IGNORED) != Some("*"))
-                .then(|| ids(IGNORED))
-                .transpose()?,
+            clusters: BTreeSet::new(),
+            ignored: Some(BTreeSet::new()),
         };
+        policy.add("parameters", [CLUSTERS, IGNORED], value)?;
         let mut dependent = [CLUSTERS, IGNORED].into_iter();
         match (value(ENABLE), dependent.find(|key| value(key).is_some())) {
             (Some("true"), _) => Ok(Some(policy)),
@@ -61,6 +56,37 @@ impl Policy {
             (None | Some("false"), _) => Ok(None),
             (Some(_), _) => Err(invalid(ENABLE, "accepted: true, false")),
         }
+    }
+
+    /// Adds the clusters that the annotations of the class name.
+    pub fn extend(&mut self, annotations: &BTreeMap<String, String>) -> Result<()> {
+        let value = |key: &str| annotations.get(key).map(|text| text.trim());
+        let keys = [CLUSTERS_ANNOTATION, IGNORED_ANNOTATION];
+        self.add("the StorageClass's annotations", keys, value)
+    }
+
+    fn add<'a>(
+        &mut self,
+        field: &str,
+        [clusters, ignored]: [&str; 2],
+        value: impl Fn(&str) -> Option<&'a str>,
+    ) -> Result<()> {
+        let ids = |key: &str| -> Result<BTreeSet<Uuid>> {
+            let words = value(key).unwrap_or_default().split(',').map(str::trim);
+            let ids = words.filter(|word| !word.is_empty()).map(Uuid::parse_str);
+            ids.collect::<std::result::Result<_, _>>().map_err(|_| {
+                let why = "must be comma-separated cluster ids, as in `ashlar backup claims`";
+                Error::invalid(format!("{field}[{key}]"), why)
+            })
+        };
+        self.clusters.extend(ids(clusters)?);
+        if value(ignored) == Some("*") {
+            self.ignored = None;
+        } else {
+            let more = ids(ignored)?;
+            self.ignored.iter_mut().for_each(|all| all.extend(&more));
+        }
+        Ok(())
     }
 
     /// `NAMESPACE/NAME`.
@@ -100,8 +126,9 @@ impl Policy {
         })?;
         match latest.map(|at| backups.swap_remove(at)) {
             Some(latest) if !is_allowed(&latest) => Err(Error::Precondition(format!(
-                "the latest backup of claim {claim} is from cluster {}, which the StorageClass \
-                 does not name; add that id to {CLUSTERS} to restore it, or to {IGNORED}",
+                "the latest backup of claim {claim} is from cluster {0}, which the StorageClass \
+                 does not name in {CLUSTERS}; to restore it, annotate the class with \
+                 {CLUSTERS_ANNOTATION}={0}, and to disregard it, with {IGNORED_ANNOTATION}={0}",
                 cluster(&latest)
             ))),
             latest => Ok(latest),
@@ -162,6 +189,22 @@ mod tests {
         assert_eq!(chosen(&old, &other), Some(2));
         assert_eq!(chosen(&other, ""), Some(3));
         assert_eq!(chosen(&old, ""), None, "an unnamed cluster has newer data");
+    }
+
+    #[test]
+    fn annotations_add_to_the_parameters() {
+        let [named, annotated] = [1, 2].map(Uuid::from_u128);
+        let class = [(ENABLE, "true"), (CLUSTERS, &named.to_string())];
+        let mut policy = policy(&class).unwrap().unwrap();
+        let mut annotate =
+            |key: &str, value: &str| policy.extend(&[(key.into(), value.into())].into());
+        annotate(CLUSTERS_ANNOTATION, "old").unwrap_err();
+        annotate(CLUSTERS_ANNOTATION, &annotated.to_string()).unwrap();
+        annotate(IGNORED_ANNOTATION, "*").unwrap();
+        assert_eq!(
+            (policy.clusters, policy.ignored),
+            ([named, annotated].into(), None)
+        );
     }
 
     #[test]

@@ -9,11 +9,12 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 
+use ashlar_proto::unstable::affinity::CLAIM_LABEL_KEY;
 use ashlar_proto::unstable::settings::{self, Setting};
 
 use crate::error::{Error, Result};
 use crate::params::attributes_class::{self, Attributes};
-use crate::params::validate::is_domain_name;
+use crate::params::validate::{is_domain_name, is_name};
 use crate::params::{labels, restore, schedules};
 
 /// Space that encryption reserves at the start of a volume.
@@ -34,6 +35,7 @@ const TAGS: &str = "labels";
 pub(crate) const FREEZE_KEY: &str = "freeze";
 const SNAPSHOT_SPACE_LIMIT: &str = "snapshotSpaceLimit";
 const CROSS_ZONE_READS: &str = "crossZoneReads";
+const ANTI_AFFINITY_LABEL: &str = "antiAffinityLabel";
 const SHARE_SERVER: &str = "shareServer";
 const SHARE_SECRET: &str = "shareSecret";
 /// What external-provisioner adds with --extra-create-metadata; kept as labels for people.
@@ -52,7 +54,8 @@ const SECRET_KEYS: [&str; 3] = [
 const ACCEPTED: &str = "pool (a pool's name), csi.storage.k8s.io/fstype (ext4 or xfs), mkfsOptions (options of mkfs, separated by \
      spaces), blockSize (512 or 4096), encryption (none or luks2), encryptionDiscard (true or false), \
      frontend (nbd or ublk), shareServer (auto, kernel or ganesha), shareSecret (a secret's name), labels (NAME=VALUE,...), \
-     freeze (true or false), snapshotSpaceLimit (a size or a percentage), crossZoneReads (true or false)";
+     freeze (true or false), snapshotSpaceLimit (a size or a percentage), crossZoneReads (true or false), \
+     antiAffinityLabel (the key of a claim's label)";
 
 /// Longest mkfsOptions: what a label holds.
 const MKFS_OPTIONS_BYTES_MAX: usize = 320;
@@ -272,6 +275,17 @@ impl Parameters {
             FREEZE_KEY => self.store(&settings::FREEZE, key, value)?,
             SNAPSHOT_SPACE_LIMIT => self.store(&settings::SNAPSHOT_SPACE_LIMIT, key, value)?,
             CROSS_ZONE_READS => self.store(&settings::CROSS_ZONE_READS, key, value)?,
+            ANTI_AFFINITY_LABEL => {
+                let (domain, name) = value.split_once('/').unwrap_or(("a", value));
+                if !is_domain_name(domain, SECRET_BYTES_MAX) || !is_name(name, 63, b"-._") {
+                    return Err(bad(
+                        key,
+                        value,
+                        "the key of a label, such as cnpg.io/cluster",
+                    ));
+                }
+                (self.origin).insert(CLAIM_LABEL_KEY.to_owned(), value.to_owned());
+            }
             // Keys come in order: the claim's names are there.
             TAGS => match labels::parse(value, &self.origin) {
                 Some(tags) => self.origin.extend(tags),
@@ -548,7 +562,8 @@ mod tests {
             ("blockSize", "1024", "512, 4096"),
             ("frontend", "loop", "nbd, ublk"),
             ("crossZoneReads", "yes", "true, false"),
-            ("placement", "near", "spread, local"),
+            ("placement", "near", "spread, local, pinned"),
+            ("antiAffinityLabel", "app=db", "the key of a label"),
             ("encryption", "luks1", "none, luks2"),
             ("encryption", "true", "none, luks2"),
             ("encryptionDiscard", "true", "luks2"),

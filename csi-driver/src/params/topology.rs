@@ -1,7 +1,7 @@
 //! Node topology keys and the topology requirements of requests.
 //!
 //! Invariant: topology affects only replica placement. Every node can access every volume, so
-//! responses never restrict accessibility.
+//! responses restrict accessibility only for `placement: pinned`.
 
 use std::collections::HashMap;
 

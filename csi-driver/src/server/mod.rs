@@ -25,6 +25,7 @@ use crate::controller::group::GroupControllerService;
 use crate::controller::snapshot_metadata::SnapshotMetadataService;
 use crate::failover::Failover;
 use crate::identity::IdentityService;
+use crate::kubernetes::Kubernetes;
 use crate::kubernetes::{Account, AccountError};
 use crate::metrics::{self, CountLayer};
 use crate::mounter::freezer::Freezer;
@@ -120,6 +121,17 @@ pub async fn serve(
     options: Options,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
+    let shares = options.shares.as_ref().map(|shares| &shares.account);
+    let account = shares.or(options.pod_failover.as_ref()).cloned();
+    serve_in_kubernetes(options, account, shutdown).await
+}
+
+/// As [`serve`]. With an account, the controller also follows claims and VolumeAttachments.
+pub(crate) async fn serve_in_kubernetes(
+    options: Options,
+    account: Option<Account>,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), ServeError> {
     ashlar_platform::grpc::remember_addresses_in(&options.socket.with_file_name(""));
     let binding = ashlar_platform::unstable::ClusterBinding::of(&options.metadata);
     if let Err(error) = binding.remember_in(&options.socket.with_file_name(""), false) {
@@ -148,9 +160,13 @@ pub async fn serve(
             Some(Failover::open(&account, metadata.clone(), options.driver_name.clone()).await?)
         }
     };
-    let controller = options
-        .controller
-        .then(|| ControllerService::new(metadata.clone(), shares.clone()));
+    let kubernetes = match account.filter(|_| options.controller) {
+        None => None,
+        Some(account) => Some(Kubernetes::open(&account, options.driver_name.clone()).await?),
+    };
+    let controller = options.controller.then(|| {
+        ControllerService::new(metadata.clone(), shares.clone()).with_kubernetes(kubernetes)
+    });
     let group_controller = options
         .controller
         .then(|| GroupControllerService::new(metadata.clone(), shares.clone()));
@@ -183,6 +199,9 @@ pub async fn serve(
     let listener = listen(&options.socket).await?;
     if let Some(shares) = shares {
         tokio::spawn(shares.keep());
+    }
+    if let Some(controller) = controller.clone() {
+        tokio::spawn(controller.release_stale_publications());
     }
     if let Some(failover) = failover {
         tokio::spawn(failover.run());

@@ -9,6 +9,7 @@ use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use ashlar_kube::unstable::{KernelCheck, is_cordoned, taints};
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::metadata as pb;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
@@ -65,7 +66,7 @@ pub(super) type Refused = HashMap<String, Instant>;
 
 /// What is known of the nodes, for all servers that are begun in one turn.
 pub(super) struct Ground {
-    /// Nodes with a volume client that is ready.
+    /// Nodes with a volume client that is ready and can attach volumes.
     clients: HashSet<String>,
     /// Nodes by their disks that answer.
     disks: HashMap<Vec<u8>, String>,
@@ -100,7 +101,10 @@ impl Ground {
         let clients = inner.api.own::<Pod>();
         let clients = clients.with_labels(&inner.options.client_pods).await;
         let clients = clients.map_err(|e| e.when("list the nbd-client pods"))?;
-        let is_ready = |p: &Pod| !is_deleting(p) && pod_is_ready(p);
+        let is_ready = |p: &Pod| {
+            let is_attachable = !matches!(KernelCheck::of(p), KernelCheck::Unsupported(_));
+            !is_deleting(p) && pod_is_ready(p) && is_attachable
+        };
         let disks = inner.metadata.disks().await?;
         let silent = silent_nodes(&disks);
         let nodes: HashSet<&String> = disks.iter().map(|d| &d.node_name).collect();
@@ -154,7 +158,7 @@ impl Ground {
         }))
     }
 
-    /// A schedulable node or, if there is none, a cordoned one that uses the share. Its clients
+    /// A schedulable node, else a tainted one, else a cordoned one that uses the share. Its clients
     /// could not even unmount without a server, and its drain would never end.
     async fn choose(
         &mut self,
@@ -169,12 +173,18 @@ impl Ground {
             }
         }
         if nodes.iter().all(|node| self.refused.contains_key(node)) {
-            let users = nodes
-                .iter()
-                .filter(|node| share.record.users.contains_key(*node));
-            for node in users.take(NODES_ASKED_MAX) {
-                if self.standing(shares, node).await? != Standing::Down {
-                    return Ok(Some(node.clone()));
+            let (users, others): (Vec<_>, Vec<_>) =
+                (nodes.iter()).partition(|node| share.record.users.contains_key(*node));
+            let fallbacks = [
+                (&users, Standing::Tainted),
+                (&others, Standing::Tainted),
+                (&users, Standing::Cordoned),
+            ];
+            for (nodes, wanted) in fallbacks {
+                for node in nodes.iter().take(NODES_ASKED_MAX) {
+                    if self.standing(shares, node).await? == wanted {
+                        return Ok(Some((*node).clone()));
+                    }
                 }
             }
         }
@@ -205,10 +215,11 @@ impl Ground {
         }
         let found = shares.inner.api.all::<Node>().get(node).await;
         let found = found.map_err(|e| e.when(format!("read node {node}")))?;
-        let is_cordoned = |n: &Node| n.spec.as_ref().and_then(|s| s.unschedulable) == Some(true);
+        let is_tainted = |n: &Node| taints(n).any(|taint| taint.effect != "PreferNoSchedule");
         let takes = match found.filter(node_is_ready) {
             None => Standing::Down,
             Some(node) if is_cordoned(&node) => Standing::Cordoned,
+            Some(node) if is_tainted(&node) => Standing::Tainted,
             Some(_) => Standing::Schedulable,
         };
         self.takes.insert(node.to_owned(), takes);
@@ -225,6 +236,7 @@ impl Ground {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Standing {
     Schedulable,
+    Tainted,
     Cordoned,
     Down,
 }

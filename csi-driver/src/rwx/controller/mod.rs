@@ -19,6 +19,7 @@ mod reconciler;
 mod record;
 mod servers;
 mod template;
+mod unserved;
 mod view;
 
 use std::collections::HashMap;
@@ -237,7 +238,7 @@ impl Shares {
                 let why = format!(
                     "its first NFS server is not up yet: see `kubectl -n {} get pods -l \
                      {LABEL}` and their events; no pod is created until a node has a ready \
-                     nbd-client",
+                     nbd-client that can attach volumes",
                     self.inner.api.namespace()
                 );
                 let doing = format!("export volume {volume}");

@@ -17,6 +17,7 @@ use super::actions::{Ground, Refused, Share, is_passing, silent_nodes, unix_ms};
 use super::planner::{self, Reason, Seen, Step, Voice};
 use super::record::server_of;
 use super::servers::Voices;
+use super::unserved::Unserved;
 use super::view::View;
 use crate::error::Result;
 use crate::kubernetes::Tenure;
@@ -47,12 +48,14 @@ pub(super) struct Reconciler {
     /// Nodes of whose disks metadata hears nothing; looked at while a server was never heard.
     silent_nodes: HashSet<String>,
     refused: Refused,
+    unserved: Unserved,
 }
 
 impl Reconciler {
     pub(super) fn new(shares: Shares, tenure: Tenure) -> Self {
         Self {
             view: View::watch(&shares),
+            unserved: Unserved::start(shares.inner.metadata.clone()),
             shares,
             tenure,
             voices: Voices::default(),
@@ -78,6 +81,7 @@ impl Reconciler {
         if self.tenure.check().is_err() {
             // Whoever leads counts them.
             count(&[], |_| false);
+            self.unserved.follow();
             return FOLLOW_PAUSE;
         }
         match self.care().await {
@@ -107,7 +111,8 @@ impl Reconciler {
             self.voices.listen_again(servers, &pods).await;
             steps = all.iter().map(|s| self.plan(s)).collect();
         }
-        count(&all, |s| self.is_served(s));
+        let unserved = count(&all, |s| self.is_served(s));
+        self.unserved.update(&unserved);
         if steps.iter().all(|s| *s == Step::Rest) {
             return Ok(REST_PAUSE);
         }
@@ -245,11 +250,12 @@ fn family(share: &Share) -> IpAddr {
     cluster_ip(&share.service).unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED))
 }
 
-/// Tells how many shares with users have a server, and how many have none.
-fn count(all: &[Share], is_served: impl Fn(&Share) -> bool) {
+/// Exports how many shares with users have a server, and how many have none. Returns the latter.
+fn count(all: &[Share], is_served: impl Fn(&Share) -> bool) -> Vec<&Share> {
     let used = all.iter().filter(|s| !s.record.users.is_empty());
     let (served, unserved): (Vec<_>, Vec<_>) = used.partition(|s| is_served(s));
-    for (state, shares) in [("served", served), ("unserved", unserved)] {
+    for (state, shares) in [("served", &served), ("unserved", &unserved)] {
         SHARES.gauge_of(&[state]).set(shares.len() as f64);
     }
+    unserved
 }

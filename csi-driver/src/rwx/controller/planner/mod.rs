@@ -13,8 +13,7 @@
 //! - A missing pod is never recreated with the same generation, because it may still be running.
 //! - An unreachable server is replaced only if this controller has reached it before, or if its
 //!   node is unreachable too. A controller that reaches no pods changes nothing.
-//! - Consecutive failures back off, unless nodes only lack capacity: then other nodes are tried
-//!   soon.
+//! - Consecutive failures back off once they repeat on a node, unless nodes only lack capacity.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -180,9 +179,11 @@ pub fn serves(pod: &Seen) -> bool {
 /// Whether the next generation may be begun now; `rejected`: the last one was, by its kubelet.
 fn may_begin(record: &Record, rejected: bool, now_unix_ms: u64) -> bool {
     let doublings_max = if rejected { 0 } else { PAUSE_DOUBLINGS_MAX };
+    // A failure on a node that had none yet may be that node's fault.
+    let other_nodes = record.failed.len().saturating_sub(1) as u32;
     let pause = match record.attempts {
         0 | 1 => 0,
-        n => PAUSE_MS_MIN << (n - 2).min(doublings_max),
+        n => PAUSE_MS_MIN << (n - 2).saturating_sub(other_nodes).min(doublings_max),
     };
     // A clock that was set back does not make it wait.
     now_unix_ms.abs_diff(record.begun_unix_ms) >= pause

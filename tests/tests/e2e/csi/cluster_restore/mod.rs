@@ -115,13 +115,24 @@ fn claims_come_back_in_a_new_cluster() {
 }
 
 fn a_class_starts_claims_from_their_backups(site: &Site, old: &str) {
-    let class = json!({ "restoreFromBackup": "true", "restoreClusters": old });
-    create_classes(site, class);
+    create_classes(site, json!({ "restoreFromBackup": "true" }));
+    let named = json!({ "metadata": { "annotations": { "ashlar.io/restore-clusters": old } } });
+    for class in ["plain", "secret"] {
+        site.api.patch("storageclasses", class, &named);
+    }
     // Less than the backups, as after an expansion that the manifests lack.
     create_claims(site, "24Mi");
     for (n, [claim, ..]) in CLAIMS.into_iter().enumerate() {
         assert!(site.read(&site.volume(claim)) == contents(n), "{claim}");
     }
+    wait_until("an event for each claim of shop", LIMIT, || {
+        let events = site.api.all("shop/events").into_iter();
+        (events
+            .filter(|e| e["reason"] == "RestoredFromBackup")
+            .count()
+            == 2)
+            .then_some(())
+    });
 }
 
 fn a_claim_is_empty_only_with_proof(site: &Site, repository: &Path, old: &str) {

@@ -91,23 +91,28 @@ impl Agents {
             }
         } else if attachment["status"]["attached"] != true {
             finalizers(&["external-attacher/test"]);
-            let request = rpc::ControllerPublishVolumeRequest {
-                volume_id,
-                node_id,
-                volume_capability: Some(mount(Mode::SingleNodeWriter)),
-                ..Default::default()
-            };
-            let call = async {
-                self.csi
-                    .controller()
-                    .controller_publish_volume(request)
-                    .await
-            };
-            if is_foreign || self.runtime.block_on(call).is_ok() {
+            if is_foreign || self.publish(volume_id, node_id) {
                 let change = json!({ "status": { "attached": true } });
                 api.patch("volumeattachments", &format!("{name}/status"), &change);
             }
         }
+    }
+
+    /// Returns whether the driver has published the volume.
+    pub(super) fn publish(&self, volume_id: String, node_id: String) -> bool {
+        let request = rpc::ControllerPublishVolumeRequest {
+            volume_id,
+            node_id,
+            volume_capability: Some(mount(Mode::SingleNodeWriter)),
+            ..Default::default()
+        };
+        let call = async {
+            self.csi
+                .controller()
+                .controller_publish_volume(request)
+                .await
+        };
+        self.runtime.block_on(call).is_ok()
     }
 
     fn kubelet(

@@ -207,3 +207,39 @@ fn the_next_leader_completes_an_interrupted_failover_although_the_node_has_retur
     assert_eq!(world.connect(&node, "db").read_stamp(3).unwrap(), 1);
     assert_eq!(world.attached("db"), [node]);
 }
+
+#[test]
+fn only_a_forgotten_publication_is_released_and_the_wait_for_it_shows() {
+    let Some(mut world) = World::start(2) else {
+        return;
+    };
+    world.stateful_set("attached", "worker-1", &[]);
+    let pod = world.wait_running("attached", "worker-1");
+    world.cluster.volume("outside", "64MiB", 3);
+    world.publish("outside", "worker-1");
+    world.claim("forgotten");
+    world.publish("forgotten", "worker-1");
+    let wanting =
+        json!({ "metadata": { "name": "wanting" }, "spec": pod_spec("worker-2", &["forgotten"]) });
+    world.api.create(PODS, &wanting);
+    world.until("the condition", |w| {
+        let status = w.cluster.json(&["cluster", "status"]);
+        status["conditions"]
+            .to_string()
+            .contains("AshlarPublishRefused")
+            .then_some(())
+    });
+    let explained = world.cluster.ok(&["volume", "explain", "forgotten"]);
+    assert!(
+        explained.contains("worker-1") && explained.contains("worker-2"),
+        "{explained}"
+    );
+
+    let _controller = world.controller("csi", &[]);
+    world.wait_running("forgotten", "worker-2");
+    world.until("an Event", |w| {
+        w.event("forgotten", "StalePublicationReleased")
+    });
+    world.assert_untouched("attached", &pod);
+    assert_eq!(world.published("outside"), ["worker-1"]);
+}

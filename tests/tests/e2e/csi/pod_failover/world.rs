@@ -146,6 +146,12 @@ impl World {
         assert_eq!(self.published(claim), [node], "{claim}");
     }
 
+    /// Publishes a volume without a VolumeAttachment.
+    pub(super) fn publish(&self, volume: &str, node: &str) {
+        let id = text(&self.cluster.json(&["volume", "show", volume])["id"]);
+        assert!(self.agents.publish(id, node.to_owned()));
+    }
+
     /// The nodes to which Ashlar has published a volume.
     pub(super) fn published(&self, volume: &str) -> Vec<String> {
         let volume = self.cluster.json(&["volume", "show", volume]);

@@ -596,3 +596,48 @@ fn a_share_holds_still_for_snapshots_and_grows_where_its_server_is() {
         assert!(said.unwrap().into_inner().confirmed.is_none());
     });
 }
+
+#[test]
+fn a_server_avoids_unfit_nodes_and_its_absence_shows() {
+    let Some(_network) = prepare() else { return };
+    let world = World::new(1);
+    let report = |node: &str, message: &str| {
+        let state = json!({ "terminated": { "exitCode": 0, "message": message } });
+        let status = json!({ "initContainerStatuses": [{ "name": "check", "state": state }] });
+        let pod = format!("nbd-client-{node}/status");
+        world.api.patch("pods", &pod, &json!({ "status": status }));
+    };
+    report("node-1", "the kernel has no nbd");
+    let taints = json!([{ "key": "gpu", "effect": "NoSchedule" }]);
+    (world.api).patch("nodes", "node-2", &json!({ "spec": { "taints": taints } }));
+    let volume = world.make("files");
+    world.publish(0, &volume, "node-1");
+    let (pod, node) = wait_until("a server", LIMIT, || world.server(&volume));
+    assert_eq!(node, "node-3");
+
+    for node in ["node-2", "node-3"] {
+        report(node, "the kernel has no nbd");
+    }
+    world.api.remove("pods", &pod);
+    let is_unserved = || {
+        let status = world.cluster.json(&["cluster", "status"]);
+        status["health"] != "ok"
+            && status["conditions"]
+                .to_string()
+                .contains("AshlarShareUnserved")
+    };
+    wait_until("the condition", LIMIT, || is_unserved().then_some(()));
+    assert!(
+        world
+            .cluster
+            .ok(&["volume", "explain", "files"])
+            .contains("export")
+    );
+
+    // A tainted node is better than none.
+    report("node-2", "");
+    assert_eq!(world.next_server(&volume, &pod).2, "node-2");
+    wait_until("the end of the condition", LIMIT, || {
+        (!is_unserved()).then_some(())
+    });
+}
