@@ -25,7 +25,7 @@ use super::spec::OpenSpec;
 use super::stats::Statistics;
 use super::status::{Ended, Phase, VolumeStatus};
 use super::worker::handle::{WorkerConfig, WorkerHandle, WorkerSender, spawn_worker};
-use crate::engine::{ClientError, ClientOp, ClientReply};
+use crate::engine::{ClientError, ClientOp, ClientReply, Replay};
 
 /// Messages from workers that may wait for the control task.
 pub(super) const CONTROL_MAX: usize = 4096;
@@ -155,6 +155,11 @@ impl Host {
 
     /// Begins to open a volume; its status tells the rest.
     pub async fn open(&self, spec: OpenSpec) -> HostedVolume {
+        self.open_with(spec, Replay::default()).await
+    }
+
+    /// Likewise. A multi-attach volume stays with this client alone while `replay` runs.
+    pub(crate) async fn open_with(&self, spec: OpenSpec, replay: Replay) -> HostedVolume {
         let index = self.next_index.fetch_add(1, Ordering::Relaxed);
         let (status, watcher) = watch::channel(VolumeStatus {
             phase: Phase::Opening,
@@ -171,6 +176,7 @@ impl Host {
             status,
             returns: returns.clone(),
             placed,
+            replay: replay.clone(),
         };
         // If the control task is gone the status ends with it, and says so.
         let _ = self.opens.send(Box::new(open)).await;
@@ -181,6 +187,7 @@ impl Host {
             worker: self.senders[worker].clone(),
             returns,
             status: watcher,
+            replay,
         }
     }
 
@@ -249,6 +256,7 @@ pub struct HostedVolume {
     worker: WorkerSender,
     returns: Arc<OnceLock<CloseHook>>,
     status: watch::Receiver<VolumeStatus>,
+    pub(crate) replay: Replay,
 }
 
 impl HostedVolume {

@@ -31,6 +31,7 @@ mod sharing;
 mod tests;
 mod timeouts;
 
+pub(crate) use self::sharing::Replay;
 pub use api::*;
 pub use session::Session;
 pub use sharing::{CLIENT_ADDRESS, Sharer, holder_link};

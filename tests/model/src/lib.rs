@@ -27,6 +27,7 @@
 //! - A holder that is set aside although it may live, daemons that have the volume meanwhile, and its return.
 //! - A node that boots from an earlier image, and the floor that exposes it.
 //! - A node that forwards a write to the holder, and lives on when the holder does not.
+//! - In a model of its own, [`w14_resend`]: the only client of a multi-attach volume crashes.
 //!
 //! # What is not
 //!
@@ -79,6 +80,7 @@ pub mod scenarios;
 pub mod shared_mode;
 pub mod snapshots;
 pub mod state;
+pub mod w14_resend;
 
 use bounds::{Bounds, Geometry};
 use clauses::{Clause, Clauses};

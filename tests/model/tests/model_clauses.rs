@@ -72,6 +72,18 @@ fn without_any_one_clause_its_scenario_has_a_violation() {
 }
 
 #[test]
+fn a_write_that_is_resent_after_a_crash_needs_each_condition_of_w14() {
+    use ashlar_model::w14_resend::{Condition, counter_example};
+
+    assert_eq!(counter_example(None), None);
+    for condition in Condition::ALL {
+        let history = counter_example(Some(condition));
+        println!("{condition:?}: {history:?}");
+        assert!(history.is_some(), "nothing happens without {condition:?}");
+    }
+}
+
+#[test]
 fn names_are_unique() {
     let clauses: BTreeSet<&str> = Clause::ALL.iter().map(|clause| clause.name()).collect();
     assert_eq!(clauses.len(), Clause::ALL.len());

@@ -60,6 +60,9 @@ fn io_backend() -> Check {
 fn version(release: &str) -> Result<String, String> {
     match release.parse::<KernelVersion>() {
         Ok(version) if version >= KernelVersion::new(6, 1, 0) => Ok(release.to_owned()),
+        Ok(version) if version < KernelVersion::new(5, 14, 0) => Err(format!(
+            "{release}; attaching volumes needs Linux 5.14, and kernels before 6.1 are not tested"
+        )),
         _ => Err(format!("{release}; kernels before 6.1 are not tested")),
     }
 }

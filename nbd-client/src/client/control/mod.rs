@@ -29,7 +29,7 @@ use super::metadata::Members;
 use super::spec::OpenSpec;
 use super::status::{Ended, Phase, VolumeStatus};
 use super::worker::handle::WorkerSender;
-use crate::engine::{MetadataRequest, Session, SessionConfig, Sharer, StopReason};
+use crate::engine::{MetadataRequest, Replay, Session, SessionConfig, Sharer, StopReason};
 
 /// Why a volume ends whose worker did.
 const BROKEN: &str = "a reactor thread exited";
@@ -46,6 +46,7 @@ pub(super) struct Open {
     pub returns: Arc<OnceLock<CloseHook>>,
     /// Receives the number of the volume's worker, once the volume is in its inbox.
     pub placed: oneshot::Sender<usize>,
+    pub replay: Replay,
 }
 
 /// A volume that is being served.
@@ -117,6 +118,7 @@ impl Control {
 
     async fn open(&mut self, open: Open) {
         let Open {
+            replay,
             index,
             spec,
             status,
@@ -138,7 +140,7 @@ impl Control {
             }
         };
         let worker = self.worker_for(&spec);
-        let engine = engine(&spec, &mode, self.client, session_number);
+        let engine = engine(&spec, &mode, self.client, session_number, replay);
         let volume = Volume {
             index,
             name: spec.name.clone(),
@@ -343,6 +345,7 @@ fn engine(
     mode: &Mode,
     client: ClientId,
     session_number: u16,
+    replay: Replay,
 ) -> Box<dyn VolumeEngine + Send> {
     let mut config = SessionConfig::new(spec.volume, client);
     config.retained_bytes_max *= Resources::available().write_buffer_factor();
@@ -355,7 +358,7 @@ fn engine(
     config.cares = spec.care;
     config.untold_loss = has_unreported_loss(spec);
     match mode.multi_attach() {
-        Some(_) => Box::new(Sharer::new(config, clock::now())),
+        Some(_) => Box::new(Sharer::new(config, clock::now()).with_replay(replay)),
         None => Box::new(Session::new(config, clock::now())),
     }
 }
@@ -433,6 +436,7 @@ mod tests {
         let id = VolumeId([index as u8 + 1; 16]);
         let (placed, worker) = oneshot::channel();
         let open = Open {
+            replay: Replay::default(),
             index,
             placed,
             spec: OpenSpec::new(id, format!("v{index}"), Endpoint::Given),

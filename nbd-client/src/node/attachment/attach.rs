@@ -217,6 +217,8 @@ impl Attachments {
         request: &AttachRequest,
         volume: &pb::Volume,
     ) -> Result<(Attachment, Option<bool>), NodeError> {
+        // udev may have started since this process did.
+        device::guest::install_udev_rules();
         match request.kind {
             Kind::Nbd => blocking(device::require_nbd).await?,
             Kind::Ublk => blocking(ublk::require).await?,

@@ -17,8 +17,8 @@ use super::table::{Attachment, Attachments, Claim, State, VolumeName, observe};
 use crate::client::{Ended, HostedVolume, Phase, UblkEvent};
 use crate::engine::ClientOp;
 use crate::node::blocking::blocking;
-use crate::node::device::loopdev;
 use crate::node::device::{self, DeviceError};
+use crate::node::device::{guest, loopdev};
 use crate::node::error::NodeError;
 
 /// Time for a flush before the device is taken down.
@@ -66,6 +66,7 @@ impl Attachments {
         }
         let lost = present.state == State::Fenced;
         if !force && !lost {
+            release_guest(present).await;
             require_unused(present).await?;
             if present.state == State::Recovering {
                 return Err(NodeError::Unavailable(format!(
@@ -186,6 +187,21 @@ impl Attachments {
     }
 }
 
+/// What it cannot release shows as a use of the device.
+async fn release_guest(present: &Attachment) {
+    let Some(path) = present
+        .device()
+        .filter(|_| present.state == State::Attached)
+    else {
+        return;
+    };
+    let releasing = tokio::task::spawn_blocking(move || guest::release(&path));
+    if let Ok(Ok(Err(error))) = tokio::time::timeout(LOOK_TIMEOUT, releasing).await {
+        let volume = &present.record.volume;
+        tracing::warn!(volume, %error, "cannot remove the host's view of the volume's contents");
+    }
+}
+
 pub(super) async fn require_unused(present: &Attachment) -> Result<(), NodeError> {
     let Some(path) = present.device() else {
         return Ok(());
@@ -205,9 +221,13 @@ pub(super) async fn require_unused(present: &Attachment) -> Result<(), NodeError
 }
 
 fn unused(path: &Path, looked: io::Result<bool>) -> Result<(), NodeError> {
+    let holders = guest::holder_names(path).join(", ");
     let path = path.display();
     let errno = looked.as_ref().err().and_then(Errno::from_io_error);
     match (looked, errno) {
+        (Ok(true), _) if !holders.is_empty() => Err(NodeError::Precondition(format!(
+            "{path} is in use by {holders}: unmount and deactivate those on the node first"
+        ))),
         (Ok(true), _) => Err(NodeError::Precondition(format!(
             "{path} is in use: unmount it first"
         ))),

@@ -3,8 +3,8 @@
 //!
 //! Invariants:
 //! - The kernel resends unacknowledged requests. After a clean shutdown, none of them had started.
-//!   After a crash, one may be a write that other nodes have overwritten, so the device is not
-//!   recovered and its users get errors.
+//!   After a crash, one may be a write that other nodes have overwritten, so the device is
+//!   recovered only if this client is the volume's only one (W14).
 //! - A clean shutdown does not need the metadata cluster.
 
 use ashlar_proto::ids::{ClientId, Epoch};
@@ -12,9 +12,11 @@ use ashlar_proto::rpc::metadata as pb;
 
 use super::record::Record;
 use super::reopen_check::Verdict;
-use super::table::Attachments;
+use super::table::{Attachment, Attachments};
 use crate::client::HostedVolume;
 use crate::engine::ClientOp;
+use crate::node::blocking::blocking;
+use crate::node::device;
 use crate::node::error::NodeError;
 
 impl Attachments {
@@ -36,6 +38,33 @@ impl Attachments {
         let _ = hosted.ask(ClientOp::Persist).await;
         hosted.close().await;
         hosted.ended().await;
+    }
+
+    /// Ends a replay once the kernel has completed every request from before (W14).
+    pub(super) fn await_replay(&self, present: &Attachment, hosted: &HostedVolume) {
+        let (replay, this) = (hosted.replay.clone(), self.clone());
+        let Some(device) = present.device().filter(|_| replay.is_running()) else {
+            return;
+        };
+        let (id, volume) = (present.record.volume_id, present.record.volume.clone());
+        tokio::spawn(async move {
+            match blocking(move || device::await_requests(&device)).await {
+                Ok(()) => {
+                    replay.end();
+                    tracing::info!(volume, "the requests from before the crash have completed");
+                }
+                Err(error) => {
+                    let detail =
+                        format!("other clients are refused until it is reattached: {error}");
+                    tracing::error!(
+                        volume,
+                        detail,
+                        "cannot end the replay of a multi-attach device"
+                    );
+                    this.shared.change(id, |a| a.detail = detail);
+                }
+            }
+        });
     }
 
     /// The device of a shared volume is about to be served again: from now on only another orderly end allows to take it back once more.
@@ -70,17 +99,28 @@ pub(super) fn is_left_behind(volume: &pb::Volume, node: &str, client: ClientId) 
 }
 
 /// Whether the device of a shared volume may be taken back on the node of this name.
-pub(super) fn shared_verdict(record: &Record, volume: &pb::Volume, node: &str) -> Verdict {
+pub(super) fn shared_verdict(
+    record: &Record,
+    volume: &pb::Volume,
+    node: &str,
+    client: ClientId,
+) -> Verdict {
     if record.published && !is_published(volume, node) {
         // Nobody would open it for the device, whose users would wait for ever.
         return Verdict::Lost("it is no longer published to this node".into());
     }
+    let listed = volume
+        .sharing
+        .as_ref()
+        .map(|sharing| sharing.sharers.as_slice());
+    let is_alone = matches!(listed, Some([only]) if only.client_id == client.to_vec());
     match record.closed_epoch {
         // Who opens it first is told by metadata when it joins.
         Some(_) => Verdict::Open { first_open: false },
+        None if is_alone => Verdict::Open { first_open: false },
         None => Verdict::Lost(
-            "nbd-client exited without draining its requests, and other nodes also write to \
-             this volume"
+            "nbd-client exited without draining its requests, and other clients may have written \
+             to this volume"
                 .into(),
         ),
     }
@@ -97,7 +137,35 @@ mod tests {
 
     /// Of a volume that is published to nobody.
     fn verdict(record: &Record) -> Verdict {
-        shared_verdict(record, &pb::Volume::default(), "n")
+        shared_verdict(record, &pb::Volume::default(), "n", OWN)
+    }
+
+    const OWN: ClientId = ClientId([1; 16]);
+
+    #[tokio::test]
+    async fn after_a_crash_only_the_sole_client_keeps_its_device() {
+        let dir = tempfile::tempdir().unwrap();
+        let (_, record, _threads) = test_host::attached(dir.path());
+        let is_kept = |clients: &[u8]| {
+            let sharer = |n: &u8| pb::Sharer {
+                client_id: vec![*n; 16],
+                ..Default::default()
+            };
+            let sharing = pb::Sharing {
+                sharers: clients.iter().map(sharer).collect(),
+                ..Default::default()
+            };
+            let volume = pb::Volume {
+                sharing: Some(sharing),
+                ..Default::default()
+            };
+            matches!(
+                shared_verdict(&record, &volume, "n", OWN),
+                Verdict::Open { .. }
+            )
+        };
+        assert!(is_kept(&[1]));
+        assert!(!is_kept(&[1, 2]) && !is_kept(&[2]) && !is_kept(&[]));
     }
 
     #[test]
@@ -143,9 +211,9 @@ mod tests {
             ..Default::default()
         };
         let open = Verdict::Open { first_open: false };
-        assert_eq!(shared_verdict(&record, &to("n"), "n"), open);
+        assert_eq!(shared_verdict(&record, &to("n"), "n", OWN), open);
         assert!(matches!(
-            shared_verdict(&record, &to("m"), "n"),
+            shared_verdict(&record, &to("m"), "n", OWN),
             Verdict::Lost(_)
         ));
         assert!(matches!(verdict(&record), Verdict::Lost(_)));

@@ -21,6 +21,7 @@ use super::resize::fit_size;
 use super::shared::shared_verdict;
 use super::table::{Attachment, Attachments, State, VolumeName, observe};
 use crate::client::{Ended, HostedVolume, OpenSpec, PassedSocket, Phase, UblkEvent};
+use crate::engine::Replay;
 use crate::node::blocking::blocking;
 use crate::node::device::{self, DeviceError};
 use crate::node::error::NodeError;
@@ -139,6 +140,7 @@ impl Attachments {
             a.state = State::Attached;
             a.detail.clear();
         });
+        self.await_replay(&present, &hosted);
         observe("take-back", started, &Ok(()));
         tracing::info!(
             volume = present.record.volume,
@@ -175,7 +177,7 @@ impl Attachments {
             return Ok(Err("it was detached".into()));
         };
         let verdict = match present.record.shared {
-            true => shared_verdict(&present.record, &found, &self.shared.node_name),
+            true => shared_verdict(&present.record, &found, &self.shared.node_name, client),
             false => verdict(&found, client, present.record.closed_epoch),
         };
         let first_open = match verdict {
@@ -194,7 +196,12 @@ impl Attachments {
                 .map(|ip| SocketAddr::new(ip, 0)),
             ..self.device_spec(&found, client, &present.record)
         };
-        let hosted = self.shared.host.open(spec).await;
+        let is_orderly_shared = present.record.shared && present.record.closed_epoch.is_some();
+        let replay = match present.record.shared && !is_orderly_shared {
+            true => Replay::start(),
+            false => Replay::default(),
+        };
+        let hosted = self.shared.host.open_with(spec, replay).await;
         self.shared
             .change(volume, |a| a.hosted = Some(hosted.clone()));
         let status = serve_or_abandon(&hosted, REOPEN_TIMEOUT).await?;
@@ -210,7 +217,7 @@ impl Attachments {
         let came = names_own_grant(&found, &present.record)
             || stayed_listed(&found, client, status.epoch)
             || stayed_unused(&found, took, status.epoch, read_only);
-        if !present.record.shared && !came {
+        if !is_orderly_shared && !came {
             // Held, and not served, it would be neither rebuilt nor attached elsewhere.
             close_or_abandon(&hosted).await;
             return Ok(Err(

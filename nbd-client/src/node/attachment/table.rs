@@ -317,10 +317,12 @@ impl Attachments {
         self.shared.slots().values().filter(|s| s.claimed).count()
     }
 
-    /// Whether a device is being taken back.
+    /// Whether a device is being taken back, or replays the requests from before a crash (W14).
     pub(in crate::node) fn is_recovering(&self) -> bool {
         let all = self.shared.all();
-        all.iter().any(|a| a.state == State::Recovering)
+        let replays = |a: &Attachment| a.hosted.as_ref().is_some_and(|h| h.replay.is_running());
+        all.iter()
+            .any(|a| a.state == State::Recovering || replays(a))
     }
 
     /// All attachments, or one.

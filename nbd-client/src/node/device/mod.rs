@@ -6,6 +6,7 @@
 //! - An offered socket was accepted by the kernel if it still has a peer.
 //! - The kernel never times out a live connection of a multi-attach volume ([`Spec`]).
 
+pub(super) mod guest;
 pub(super) mod loopdev;
 pub mod netlink;
 pub mod owner;
@@ -19,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use procfs::KernelVersion;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, sockopt};
@@ -44,6 +46,7 @@ const DISCARD_BYTES_MAX: u64 = 128 * 1024 * 1024;
 /// Time for a device node to appear.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 const NODE_POLL: Duration = Duration::from_millis(10);
+const TOO_OLD: &str = "the kernel is too old to attach volumes; upgrade to Linux 5.14 or newer";
 
 /// Why a device cannot be had, or is not ours.
 #[derive(Debug, thiserror::Error)]
@@ -278,6 +281,22 @@ fn write_queue_setting(file: &Path, value: &str) -> io::Result<()> {
     run_child(Command::new("sh").args(arguments).arg(file)).or_else(|_| fs::write(file, value))
 }
 
+/// Returns once every request that the device has now is complete. A change of the queue's depth
+/// waits for that. Blocks.
+pub(super) fn await_requests(device: &Path) -> Result<(), DeviceError> {
+    let name = device.file_name().unwrap_or_default();
+    let file = Path::new("/sys/block").join(name).join("queue/nr_requests");
+    let freeze = || {
+        // A read waits for an earlier process's write.
+        let depth = Command::new("cat").arg(&file).output()?.stdout;
+        let depth = String::from_utf8_lossy(&depth).trim().parse::<u32>();
+        let depth = depth.map_err(io::Error::other)?;
+        write_queue_setting(&file, &depth.saturating_sub(1).to_string())?;
+        write_queue_setting(&file, &depth.to_string())
+    };
+    freeze().map_err(system(format!("cannot change {}", file.display())))
+}
+
 /// Two connected sockets: one for a worker, one for the kernel.
 ///
 /// # Errors
@@ -329,7 +348,7 @@ pub struct Spec {
 impl Spec {
     /// What the kernel is asked for. A request that it sends again, as its answer is late, is carried out a second time. Other nodes may have seen and
     /// overwritten by then what it wrote at first. Without a time-out, and with a single connection, it sends again only what went over a connection
-    /// that was replaced: after an orderly end of this process that was never begun, and after another one the device is given up (`shared`).
+    /// that was replaced: after an orderly end of this process that was never begun, and after another one W14 applies.
     fn request<'a>(&'a self, sockets: &'a [OwnedFd]) -> Connect<'a> {
         Connect {
             size_bytes: self.size_bytes,
@@ -353,6 +372,12 @@ impl Spec {
 /// If the kernel has no NBD, or refuses.
 pub fn connect(spec: &Spec, sockets: &[OwnedFd]) -> Result<u32, DeviceError> {
     let index = Nbd::open()?.connect(&spec.request(sockets))?;
+    if is_gone(index, &spec.backend) {
+        // No later step could tell the device from another volume's, not even its removal.
+        Nbd::open()?.disconnect(index)?;
+        let cause = io::Error::other("its NBD devices have no backend identifier");
+        return Err(system(TOO_OLD)(cause));
+    }
     let queue = sysfs(index).join("queue");
     let set = |name: &str, value: u64| {
         if let Err(error) = write_queue_setting(&queue.join(name), &value.to_string()) {
@@ -445,11 +470,29 @@ pub(super) fn needs_loop_fallback() -> bool {
 pub fn check() -> Result<bool, DeviceError> {
     static_dev::provide_loop_nodes().map_err(system("cannot provide device nodes"))?;
     if !needs_loop_fallback() {
-        return require_nbd().map(|()| false);
+        require_nbd()?;
+        return require_backend_identifiers().map(|()| false);
     }
     let what = "this container has no kernel NBD, which needs Linux 6.4 and `modprobe nbd` on its \
                 host, and cannot use loop devices instead";
     loopdev::require().map(|()| true).map_err(system(what))
+}
+
+/// Connects an empty device if the kernel is older than 5.14, because a distribution may have
+/// backported the identifiers.
+fn require_backend_identifiers() -> Result<(), DeviceError> {
+    if KernelVersion::current().is_ok_and(|version| version >= KernelVersion::new(5, 14, 0)) {
+        return Ok(());
+    }
+    let spec = Spec {
+        backend: "ashlar-check".to_owned(),
+        size_bytes: 0,
+        block_size: 512,
+        flags: 1,
+        shared: false,
+    };
+    let (_ours, kernels) = socket_pair()?;
+    disconnect(connect(&spec, &[kernels])?, &spec.backend)
 }
 
 fn provide_node(class: &str, path: &Path) -> Result<(), DeviceError> {

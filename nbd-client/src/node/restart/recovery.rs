@@ -14,6 +14,7 @@ use crate::node::error::NodeError;
 impl Attachments {
     /// Starts recovering the recorded devices. Their I/O waits meanwhile.
     pub(in crate::node) async fn recover(&self, client: ClientId) -> Result<(), NodeError> {
+        device::guest::install_udev_rules();
         for record in self.shared.records.load().map_err(NodeError::Record)? {
             // Some may have been handed over.
             if self.shared.get(record.volume_id).is_some() {

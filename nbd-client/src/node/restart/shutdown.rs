@@ -33,7 +33,7 @@ impl Attachments {
             let this = self.clone();
             leaving.spawn(async move {
                 let released = hosted.release().await;
-                if record.shared && released.is_some() {
+                if record.shared && released.is_some() && !hosted.replay.is_running() {
                     return this.leave_sharers(&hosted, &record).await;
                 }
                 // Persisting now leaves the next open little to reconcile.

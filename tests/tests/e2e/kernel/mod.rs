@@ -4,6 +4,7 @@ mod congestion;
 mod container_nodes;
 mod devices;
 mod discards;
+mod guests;
 mod node_shutdown;
 mod postgres;
 mod ublk;

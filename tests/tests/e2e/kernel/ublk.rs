@@ -339,7 +339,7 @@ fn a_full_queue_survives_crashes_handovers_and_eviction() {
     unthrottled_reads_and_writes_survive_too(f);
     f.sh("! dmesg | grep -i 'i/o error'");
     f.detach("");
-    multi_attach_survives_a_handover_but_no_crash(f);
+    multi_attach_survives_a_handover_and_the_crash_of_its_only_client(f);
     an_older_release_gets_no_ublk_device(f);
     assert_no_kernel_warning(&mut f.node);
 }
@@ -362,7 +362,7 @@ fn unthrottled_reads_and_writes_survive_too(f: &mut Fixture) {
     assert_eq!(status, 0, "{output}");
 }
 
-fn multi_attach_survives_a_handover_but_no_crash(f: &mut Fixture) {
+fn multi_attach_survives_a_handover_and_the_crash_of_its_only_client(f: &mut Fixture) {
     let options = "--share-ip 10.77.0.11";
     f.node.restart_service_with(options);
     f.attach("--share");
@@ -371,8 +371,9 @@ fn multi_attach_survives_a_handover_but_no_crash(f: &mut Fixture) {
     f.wait_progress();
     assert_eq!(f.node.peek(load).0, None);
     f.restart("KILL", options);
-    f.expect_io_error(load);
-    f.wait_state("fenced");
+    f.wait_progress();
+    f.finish_load(load);
+    f.wait("grep -q 'before the crash have completed' /share/nbd.log");
     f.detach("");
 }
 

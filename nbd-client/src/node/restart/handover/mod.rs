@@ -43,7 +43,7 @@ const OPERATIONS_POLL: Duration = Duration::from_millis(10);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for requests under way, and for closing: longer, and the crash path is as quick.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time for requests under way on a shared volume, which has no crash path: its device would be given up (`shared`). Within it a replica whose disk hangs
+/// Time for requests under way on a shared volume, whose device survives a crash only without other clients (`shared`). Within it a replica whose disk hangs
 /// has failed, and they are answered. If the next process does not wait for so long, it finds in the record that they were.
 const SHARED_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -163,7 +163,8 @@ impl Attachments {
         }
         let hosted = attachment.hosted.as_ref()?;
         let volume = &attachment.record.volume;
-        if attachment.state != State::Attached {
+        // W14: a replay ends as by a crash.
+        if attachment.state != State::Attached || hosted.replay.is_running() {
             hosted.abandon().await;
             return None;
         }
