@@ -5,6 +5,7 @@
 //! - A disk joins a cluster at its first registration and never changes it.
 //! - The disk secret is written once, at format time.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -136,16 +137,30 @@ pub fn contents(disk: &DiskFile) -> Result<Contents, DiskError> {
     if let Some(found) = of_copies(copies).map_err(io(disk, "read its superblock"))? {
         return Ok(found);
     }
+    let edges = edges(disk).map_err(io(disk, "read"))?;
+    Ok(match edges.iter().flatten().all(|&b| b == 0) {
+        true => Contents::Blank,
+        false => Contents::Foreign,
+    })
+}
+
+/// The first and the last [`BLANK_BYTES`].
+fn edges(disk: &DiskFile) -> std::io::Result<[Bytes; 2]> {
     let edge = BLANK_BYTES.min(disk.size()) & !(COPY_BYTES as u64 - 1);
-    for offset in [0, (disk.size() - edge) & !(COPY_BYTES as u64 - 1)] {
-        let bytes = disk
-            .read_at(offset, edge as usize)
-            .map_err(io(disk, "read"))?;
-        if bytes.iter().any(|&b| b != 0) {
-            return Ok(Contents::Foreign);
-        }
-    }
-    Ok(Contents::Blank)
+    let last = (disk.size() - edge) & !(COPY_BYTES as u64 - 1);
+    let read = |offset| disk.read_at(offset, edge as usize);
+    Ok([read(0)?, read(last)?])
+}
+
+/// Whether every sector at both edges of a disk looks random. The header of any format has padding
+/// or repeated bytes.
+pub(crate) fn looks_random(path: &Path) -> bool {
+    // 512 random bytes have 221 distinct values, with a standard deviation of 4.5.
+    const DISTINCT_MIN: usize = 180;
+    let is_random = |sector: &[u8]| BTreeSet::from_iter(sector).len() >= DISTINCT_MIN;
+    let disk = DiskFile::open(path, OpenOptions::inspect()).ok();
+    let edges = disk.and_then(|disk| edges(&disk).ok());
+    edges.is_some_and(|edges| edges.iter().all(|edge| edge.chunks(512).all(is_random)))
 }
 
 /// What `format` is told.

@@ -1,4 +1,26 @@
 //! Items for Ashlar's other crates. They may change in any release.
 
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use crate::discover::{self, DiscoverError, Outcome, Rescan, Selector};
 #[cfg(any(test, feature = "planted-bugs"))]
 pub use crate::reference_store::ReferenceStore;
+
+/// As [`discover::discover`]. With `formats_random`, a disk that reads as random bytes is blank.
+///
+/// # Errors
+/// See [`DiscoverError`].
+pub fn discover_disks(
+    disks: &[Selector],
+    exclude: &[Selector],
+    data_dir: &Path,
+    formats_random: bool,
+) -> Result<BTreeMap<PathBuf, Outcome>, DiscoverError> {
+    discover::discover_with(disks, exclude, data_dir, formats_random)
+}
+
+/// Sets whether a new disk that reads as random bytes counts as blank.
+pub fn set_formats_random(rescan: &mut Rescan, formats_random: bool) {
+    rescan.formats_random = formats_random;
+}

@@ -17,7 +17,7 @@ use super::convert::{
     block_list, blocks_part, disk_id, disk_info, list_refused, refused, replica_info, space_part,
     status_of, unexpected_reply,
 };
-use crate::daemon::{Daemon, LabelChange};
+use crate::daemon::{Daemon, DiskReport, LabelChange};
 use crate::discover::shared_file;
 use crate::disk_file::FormatRequest;
 use crate::disk_thread::on_own_thread;
@@ -139,6 +139,14 @@ impl StorageDaemon for AdminService {
             return Err(Status::invalid_argument("path: must be absolute"));
         }
         let shared = (request.format && request.keep_free_percent > 0).then(|| request.clone());
+        if let Some(request) = &shared {
+            let reports = self.daemon.reports().await;
+            let is_served = |r: &&DiskReport| r.path == path && r.failure.is_none();
+            if let Some(report) = reports.iter().find(is_served) {
+                grow_file(&caller, request.clone()).await?;
+                return Ok(Response::new(disk_info(report)));
+            }
+        }
         let size_bytes = if shared.is_some() {
             0
         } else {
@@ -277,6 +285,24 @@ impl StorageDaemon for AdminService {
         record("FenceReplicas", &caller, id, &object, &outcome);
         outcome
     }
+}
+
+/// Grows the file of a served disk. The operator asks every minute, so only a change is audited.
+async fn grow_file(caller: &Audited, request: pb::AddDiskRequest) -> Result<(), Status> {
+    let (id, path) = (request.request_id.clone(), request.path.clone());
+    let Some(grown) = on_own_thread(move || shared_file::grow(&request))
+        .await?
+        .transpose()
+    else {
+        return Ok(());
+    };
+    let grown = grown.map_err(|e| Status::resource_exhausted(format!("cannot grow {path}: {e}")));
+    let object = match &grown {
+        Ok(bytes) => format!("{path}, grown to {bytes} bytes"),
+        Err(_) => path,
+    };
+    record("AddDisk", caller, &id, &object, &grown);
+    grown.map(drop)
 }
 
 /// Carries out a change also if whoever asked for it gives up: its call is dropped then, and a disk would be left half added.

@@ -1,7 +1,8 @@
 //! Disk discovery: selects a node's disks by paths and patterns, and formats the blank ones.
 //!
 //! Invariants:
-//! - Formatting is never forced: a device with foreign data, or in use, is not written to.
+//! - A device with foreign data, or in use, is not written to. Only on request does one that reads
+//!   as random bytes count as blank.
 //! - A pattern never selects a new partition, and excluding a disk excludes its partitions. A blank
 //!   partition often belongs to the system disk. Only a literal path selects one.
 //! - A disk that this node already serves stays listed whatever it looks like now, unless it is
@@ -30,7 +31,7 @@ pub use self::rescan::Rescan;
 pub use self::selector::Selector;
 use crate::config::{DiskEntry, NodeFile};
 use crate::disk_file::{self, FormatRequest};
-use crate::error::IdentityError;
+use crate::error::{DiskError, IdentityError};
 
 /// Time after boot during which a missing disk is still expected to appear.
 const LATE_DISK_WINDOW: Duration = Duration::from_secs(900);
@@ -96,6 +97,16 @@ pub fn discover(
     exclude: &[Selector],
     data_dir: &Path,
 ) -> Result<BTreeMap<PathBuf, Outcome>, DiscoverError> {
+    discover_with(disks, exclude, data_dir, false)
+}
+
+/// As [`discover`]. With `formats_random`, a disk that reads as random bytes counts as blank.
+pub(crate) fn discover_with(
+    disks: &[Selector],
+    exclude: &[Selector],
+    data_dir: &Path,
+    formats_random: bool,
+) -> Result<BTreeMap<PathBuf, Outcome>, DiscoverError> {
     // Opening a missing node file would create the node's identity, which is the daemon's job.
     let served = match data_dir.join("node.json").exists() {
         true => NodeFile::open(data_dir)?.disks().to_vec(),
@@ -105,6 +116,7 @@ pub fn discover(
         devices: Devices::of_this_machine(),
         served,
         is_booting: uptime().is_none_or(|uptime| uptime < LATE_DISK_WINDOW),
+        formats_random,
     };
     node.discover(disks, exclude)
 }
@@ -117,6 +129,7 @@ struct Node {
     devices: Devices,
     served: Vec<DiskEntry>,
     is_booting: bool,
+    formats_random: bool,
 }
 
 struct Exclusions {
@@ -189,7 +202,7 @@ impl Node {
             (true, Some(_)) if parent.is_ok() => Outcome::KnownPartition,
             (true, _) => Outcome::Known,
             (false, Some(refusal)) => refusal,
-            (false, None) => adopt(path),
+            (false, None) => adopt(path, self.formats_random),
         }
     }
 
@@ -206,11 +219,25 @@ impl Node {
 }
 
 /// Accepts an Ashlar disk, even one that the previous daemon still locks, or formats a blank one.
-fn adopt(path: &Path) -> Outcome {
+fn adopt(path: &Path, formats_random: bool) -> Outcome {
     if let Ok((superblock, _)) = disk_file::identity(path) {
         return Outcome::Found(superblock.disk);
     }
-    match disk_file::format(path, &FormatRequest::default()) {
+    let mut formatted = disk_file::format(path, &FormatRequest::default());
+    if matches!(formatted, Err(DiskError::Foreign { .. })) && disk_file::looks_random(path) {
+        if !formats_random {
+            let why = "it reads as random bytes, like a new encrypted cloud disk or data that is \
+                       encrypted without a header; if it is new, set storage.formatRandomDisks \
+                       (--format-random)";
+            return Outcome::Skipped(why.to_owned());
+        }
+        let forced = FormatRequest {
+            force: true,
+            ..FormatRequest::default()
+        };
+        formatted = disk_file::format(path, &forced);
+    }
+    match formatted {
         Ok(superblock) => Outcome::Formatted(superblock.disk),
         Err(error) => {
             let (text, prefix) = (error.to_string(), format!("{}: ", path.display()));

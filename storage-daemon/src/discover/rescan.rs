@@ -29,6 +29,7 @@ pub struct Rescan {
     seen: BTreeSet<Device>,
     /// Those of them that were new then.
     settling: BTreeSet<Device>,
+    pub(crate) formats_random: bool,
 }
 
 impl Rescan {
@@ -42,6 +43,7 @@ impl Rescan {
             disks,
             exclude,
             settling: BTreeSet::new(),
+            formats_random: false,
         })
     }
 
@@ -54,6 +56,7 @@ impl Rescan {
             devices: Devices::of_this_machine(),
             served: Vec::new(),
             is_booting: false,
+            formats_random: self.formats_random,
         };
         let found =
             node.discover_among(&self.disks, &self.exclude, |path| settled.contains(path))?;
@@ -102,6 +105,36 @@ fn present(disks: &[Selector]) -> Result<BTreeSet<Device>, DiscoverError> {
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_disk_of_random_bytes_is_formatted_only_on_request_and_never_with_a_header() {
+        use std::io::Read as _;
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().canonicalize().unwrap();
+        let mut bytes = vec![0; 64 << 20];
+        let mut random = std::fs::File::open("/dev/urandom").unwrap();
+        random.read_exact(&mut bytes).unwrap();
+        let pattern = || vec![root.join("*").to_str().unwrap().parse().unwrap()];
+        let mut rescans = [false, true].map(|formats_random| Rescan {
+            formats_random,
+            ..Rescan::new(pattern(), Vec::new()).unwrap()
+        });
+        std::fs::write(root.join("new"), &bytes).unwrap();
+        bytes[4096..4300].fill(0);
+        std::fs::write(root.join("header"), &bytes).unwrap();
+        let [cautious, bold] = rescans.each_mut().map(|rescan| {
+            rescan.scan().unwrap();
+            rescan.scan().unwrap()
+        });
+        assert!(
+            cautious[&root.join("new")]
+                .to_string()
+                .contains("formatRandomDisks")
+        );
+        assert!(matches!(bold[&root.join("new")], Outcome::Formatted(_)));
+        assert!(matches!(bold[&root.join("header")], Outcome::Skipped(_)));
+        assert!(std::fs::read(root.join("header")).unwrap() == bytes);
+    }
 
     #[test]
     fn only_a_new_device_is_formatted_and_only_after_it_has_settled() {

@@ -1,6 +1,6 @@
-//! A new disk file on a file system that others use too, such as a node's root.
+//! The size of a disk file on a file system that others use too, such as a node's root.
 //!
-//! Invariant: no file is kept that leaves less free space than the reserve.
+//! Invariant: no file is created or grown so that less free space is left than the reserve.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
@@ -9,6 +9,7 @@ use std::path::Path;
 use ashlar_platform::disk::{Backing, DiskFile, OpenOptions};
 use ashlar_platform::input::size;
 use ashlar_proto::rpc::daemon::{AddDiskRequest, FileSystemId};
+use rustix::fs::FallocateFlags;
 
 use crate::host_file::Space;
 
@@ -62,6 +63,36 @@ pub(crate) fn create(request: &AddDiskRequest) -> Result<(), String> {
     Ok(())
 }
 
+/// Enlarges the file of a served disk to what the rule gives it now. Returns the new size, if it
+/// has one. The disk's thread notices it.
+pub(crate) fn grow(request: &AddDiskRequest) -> std::io::Result<Option<u64>> {
+    let file = File::options().write(true).open(&request.path)?;
+    let (about, space) = (file.metadata()?, rustix::fs::fstatvfs(&file)?.into());
+    let size = about.len();
+    let Some(grown) = refit(space, size, request).filter(|_| about.is_file()) else {
+        return Ok(None);
+    };
+    // The size changes last, so that the disk never uses space that is not allocated.
+    let allocated = rustix::fs::fallocate(&file, FallocateFlags::KEEP_SIZE, size, grown - size);
+    allocated.and_then(|()| rustix::fs::fallocate(&file, FallocateFlags::empty(), grown - 1, 1))?;
+    file.sync_all()?;
+    Ok(Some(grown))
+}
+
+/// The size that [`fit`] would give if the file, and its peers' files of about that size, did not
+/// exist. `None` unless that is a tenth more, or the limit.
+fn refit(space: Space, size: u64, request: &AddDiskRequest) -> Option<u64> {
+    let files = 1 + u64::from(request.peers_with_file);
+    let nodes = files + u64::from(request.peers_without_file);
+    let share = spare(space, request).saturating_add(files.saturating_mul(size)) / (2 * nodes);
+    let grown = match request.size_bytes {
+        most @ 1.. if most <= share => most,
+        _ if share >= size + size / 10 => share,
+        _ => return None,
+    };
+    Some(grown >> 20 << 20).filter(|grown| *grown > size)
+}
+
 /// The free bytes beyond the reserve.
 fn spare(space: Space, request: &AddDiskRequest) -> u64 {
     let kept = (space.capacity / 100).saturating_mul(request.keep_free_percent.into());
@@ -109,6 +140,28 @@ mod tests {
         assert_eq!(alone(85 * GIB, 10 * GIB, 25), Some(10 * GIB));
         assert_eq!(alone(25 * GIB, 10 * GIB, 25), None);
         assert_eq!(alone(100 * GIB, 0, u32::MAX), None);
+    }
+
+    #[test]
+    fn a_file_grows_to_the_size_of_a_new_one() {
+        let grown = |free, size, size_bytes, peers_with_file| {
+            let request = AddDiskRequest {
+                size_bytes,
+                keep_free_percent: 25,
+                peers_with_file,
+                ..Default::default()
+            };
+            refit(with_free(free * GIB), size * GIB, &request).map(|bytes| bytes / GIB)
+        };
+        assert_eq!(grown(55, 30, 0, 0), None, "as it was created");
+        assert_eq!(grown(55, 10, 0, 2), None);
+        assert_eq!(grown(57, 30, 0, 0), None, "too little is gained");
+        assert_eq!(grown(75, 10, 0, 0), Some(30));
+        assert_eq!(grown(79, 2, 0, 2), Some(10));
+        assert_eq!(grown(75, 10, 10 * GIB, 0), None);
+        assert_eq!(grown(75, 10, 5 * GIB, 0), None, "it never shrinks");
+        assert_eq!(grown(75, 20, 21 * GIB, 0), Some(21));
+        assert_eq!(grown(10, 10, 0, 0), None);
     }
 
     /// The files of `nodes` nodes in turn, of which `known` exist from the start.

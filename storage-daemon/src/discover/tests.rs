@@ -33,6 +33,7 @@ impl Machine {
             devices,
             served: Vec::new(),
             is_booting: false,
+            formats_random: false,
         };
         Self {
             _directory: directory,

@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use ashlar_platform::terminal;
 use clap::Args;
-use storage_daemon::discover::{self, Outcome, Selector};
+use storage_daemon::discover::{Outcome, Selector};
+use storage_daemon::unstable;
 
 #[derive(Args)]
 pub(super) struct Discover {
@@ -15,6 +16,10 @@ pub(super) struct Discover {
     /// Exclude the disks that match this path or pattern, and their partitions. May be repeated.
     #[arg(long, value_name = "PATH")]
     exclude: Vec<Selector>,
+    /// Also format disks that read as random bytes, as new encrypted cloud disks may. That destroys
+    /// data that is encrypted without a header.
+    #[arg(long)]
+    format_random: bool,
     /// Read the previously served disks from this directory, the --data-dir of `serve`.
     #[arg(long)]
     data_dir: PathBuf,
@@ -27,7 +32,12 @@ pub(super) struct Discover {
 }
 
 pub(super) fn discover_disks(arguments: &Discover) -> anyhow::Result<()> {
-    let found = discover::discover(&arguments.disks, &arguments.exclude, &arguments.data_dir)?;
+    let found = unstable::discover_disks(
+        &arguments.disks,
+        &arguments.exclude,
+        &arguments.data_dir,
+        arguments.format_random,
+    )?;
     let (mut list, mut skipped) = (String::new(), String::new());
     for (path, outcome) in &found {
         let line = format!("{}: {outcome}\n", path.display());

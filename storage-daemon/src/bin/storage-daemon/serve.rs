@@ -121,6 +121,9 @@ struct Discovery {
     /// Exclude the disks that match this path or pattern from --discover. May be repeated.
     #[arg(long, value_name = "PATH", requires = "discover")]
     exclude: Vec<Selector>,
+    /// Let --discover also format disks that read as random bytes, as `discover` does.
+    #[arg(long, requires = "discover")]
+    format_random: bool,
     /// Look for such devices at this interval. One is used when it is seen for the second time.
     #[arg(long, value_name = "DURATION", default_value_t = 60, value_parser = duration::seconds_at_least::<1>)]
     discover_interval: u64,
@@ -282,7 +285,8 @@ async fn run(
     let rescans = match discovery.discover.is_empty() {
         true => None,
         false => {
-            let rescan = Rescan::new(discovery.discover, discovery.exclude)?;
+            let mut rescan = Rescan::new(discovery.discover, discovery.exclude)?;
+            storage_daemon::unstable::set_formats_random(&mut rescan, discovery.format_random);
             let interval = Duration::from_secs(discovery.discover_interval);
             Some(tokio::spawn(rescan.run(Arc::clone(&daemon), interval)))
         }
