@@ -87,6 +87,9 @@ certificates:
 operator:
   # Make a drain wait until every volume and the metadata can do without the node.
   drainGuard: true
+  # Run a second guard pod on each node, so that its disruption budget allows a drain to begin. `true`, `false`, or `auto`,
+  # which is on for the node pools of AKS. See docs/operations/node-pool-upgrades.md.
+  spareGuardPod: auto
   # Refuse the cordon of a node whose drain guard cannot be created. Installs a ValidatingAdmissionPolicy.
   refuseUnguardedCordon: true
   # Resource requests and limits.
@@ -209,6 +212,9 @@ storage:
   disks: []
   # Paths or globs never to use. Excluding a disk excludes its partitions.
   exclude: []
+  # Take a disk that reads as random bytes for blank, as new encrypted EBS volumes may. That destroys data that is
+  # encrypted without a header.
+  formatRandomDisks: false
   # A disk file for each node without a disk. The operator labels untainted nodes `ashlar.io/storage=true`, unless they
   # have that label with another value. See docs/install/kubernetes.md.
   hostDisk:
@@ -216,7 +222,7 @@ storage:
     enabled: auto
     # Host directory of the file. `dataDir` if empty.
     directory: ""
-    # Upper limit of a new file's size. It takes at most half of the space that is free beyond `keepFreePercent`.
+    # Upper limit of the file's size. It takes half of the space beyond `keepFreePercent`, and grows when that does.
     maxSize: 100Gi
     # Share of the file system that must stay free. The kubelet evicts pods below 10 to 15 %.
     keepFreePercent: 25
@@ -606,6 +612,9 @@ uninstall:
   check: true
   # Uninstall despite a failed check. Set it with `helm upgrade` first.
   force: false
+# Resource requests and limits of the small containers: init containers, certificate agents, and thaw and drain guards.
+# By default they request up to 10m and 32Mi, and have no limits.
+auxiliaryResources: {}
 # The Jobs that run the checks and create the pool.
 hooks:
   # Resource requests and limits.

@@ -7,14 +7,15 @@ use std::collections::HashMap;
 
 use ashlar_platform::input::size::Convention;
 use ashlar_platform::os::random::request_id;
-use ashlar_proto::ids::{BLOCK_SIZE, VolumeId};
+use ashlar_proto::ids::VolumeId;
 use ashlar_proto::labels::{self, CLAIM_ANNOTATION_PREFIX, CLAIM_LABEL_PREFIX};
 use ashlar_proto::rpc::metadata as pb;
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use ashlar_proto::unstable::claims::KEPT_ANNOTATION;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use kube::ResourceExt as _;
 
-use crate::context::Context;
-use crate::metadata;
+use crate::context::{Context, annotation};
+use crate::{metadata, sets};
 
 /// A volume has at most 64 labels. The copies of a claim's metadata leave the rest to users.
 const LABELS_MAX: usize = 52;
@@ -37,12 +38,13 @@ pub fn trim(claim: &mut PersistentVolumeClaim) {
     });
 }
 
-/// Updates the record of a volume that `persistent` binds to `claim`.
+/// Updates the record of a volume that `persistent` binds to `claim`. `user` is a pod that uses it.
 pub async fn record(
     cx: &Context,
     volume: &pb::Volume,
     persistent: &PersistentVolume,
     claim: &PersistentVolumeClaim,
+    user: Option<&Pod>,
 ) -> metadata::Result<()> {
     // A standby gets its labels from the primary, and those of a restoring volume cannot change.
     let role = volume.mirror.as_ref().map(pb::VolumeMirror::role);
@@ -63,7 +65,7 @@ pub async fn record(
     );
     let fields = [
         (labels::BOUND_CLAIM, Some(name)),
-        (labels::CLAIM_REQUEST, unaligned_request(claim)),
+        (labels::CLAIM_REQUEST, smaller_request(claim, volume)),
         (labels::BOUND_VOLUME, Some(id.to_string())),
         (labels::CLAIM_CLASS, spec.storage_class_name.clone()),
         (labels::CLAIM_ATTRIBUTES_CLASS, attributes_class),
@@ -78,9 +80,40 @@ pub async fn record(
             None => set.remove(key),
         };
     }
+    sets::assign(volume.replicas, claim, user, &mut set);
     copy_metadata(claim, &mut set);
     let remove = volume.labels.keys().filter(|key| !set.contains_key(*key));
     let remove: Vec<_> = remove.cloned().collect();
+    relabel(cx, volume, set, remove).await
+}
+
+/// Gives a volume that `kubectl ashlar move` keeps another claim name, so that its later backups
+/// are not taken for the latest ones of the moved claim.
+pub async fn record_kept(
+    cx: &Context,
+    volume: &pb::Volume,
+    persistent: &PersistentVolume,
+) -> metadata::Result<()> {
+    let Some(claim) = annotation(persistent, KEPT_ANNOTATION) else {
+        return Ok(());
+    };
+    let id = VolumeId::from_slice(&volume.volume_id).unwrap_or_default();
+    let set = [
+        (
+            labels::BOUND_CLAIM.to_owned(),
+            format!("{claim}-before-move"),
+        ),
+        (labels::BOUND_VOLUME.to_owned(), id.to_string()),
+    ];
+    relabel(cx, volume, set.into(), Vec::new()).await
+}
+
+async fn relabel(
+    cx: &Context,
+    volume: &pb::Volume,
+    mut set: HashMap<String, String>,
+    remove: Vec<String>,
+) -> metadata::Result<()> {
     set.retain(|key, value| volume.labels.get(key) != Some(value));
     if set.is_empty() && remove.is_empty() {
         return Ok(());
@@ -98,14 +131,14 @@ pub async fn record(
     labelled.await.map(drop)
 }
 
-/// The bytes of a request such as `10G`, which the volume's size does not show.
-fn unaligned_request(claim: &PersistentVolumeClaim) -> Option<String> {
+/// The bytes of a request that was rounded up, such as `10G` or `10Mi`.
+fn smaller_request(claim: &PersistentVolumeClaim, volume: &pb::Volume) -> Option<String> {
     let requests = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
     let bytes = Convention::Kubernetes
         .size(&requests.get("storage")?.0)
         .ok()?
         .bytes;
-    (!bytes.is_multiple_of(BLOCK_SIZE as u64)).then(|| bytes.to_string())
+    (bytes < volume.size_bytes).then(|| bytes.to_string())
 }
 
 /// Replaces the copies of a claim's labels and annotations. Helm's marks of ownership come first.

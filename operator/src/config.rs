@@ -18,6 +18,8 @@ pub struct Config {
     pub members: Members,
     /// The template of the pods that guard drains; `None` turns the guard off.
     pub guard_pod: Option<Value>,
+    /// Whether each guard has a second pod. `None` stands for `auto`.
+    pub spare_guard_pod: Option<bool>,
     pub revert_job: Value,
     /// Arguments of `ashlar backup restore` for the default repository; `None` if there is none.
     pub restore_arguments: Option<Vec<String>>,

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use crate::config::Config;
 use crate::metadata::Metadata;
+use crate::pruning;
 
 pub const COMPONENT: &str = "app.kubernetes.io/component";
 
@@ -72,6 +73,11 @@ impl Context {
             "app.kubernetes.io/managed-by": "ashlar-operator",
             COMPONENT: component,
         })
+    }
+
+    /// The metadata of an object that the operator creates without an owner.
+    pub fn unowned_metadata(&self, name: &str, component: &str) -> Value {
+        json!({ "name": name, "labels": self.labels(component), "annotations": pruning::annotations() })
     }
 
     /// The owner of objects that must outlive the operator's pod, but not the release.

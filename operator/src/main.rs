@@ -25,11 +25,13 @@ mod metrics;
 mod nodes;
 mod overrides;
 mod pools;
+mod pruning;
 mod release;
 mod resources;
 mod reverts;
 mod rounds;
 mod scheduling;
+mod sets;
 mod space;
 mod status;
 mod tunnels;
@@ -162,6 +164,7 @@ async fn run(api: Client, options: &Run) -> anyhow::Result<()> {
             release::undo_refused_uninstall(cx).await
         })
         .boxed_local(),
+        pruning::run(cx).boxed_local(),
         certificates::signer::run(cx).boxed_local(),
         certificates::trust::run(cx).boxed_local(),
         repeat("members", FAST, async || members::round(cx).await).boxed_local(),

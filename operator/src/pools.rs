@@ -133,7 +133,7 @@ impl PoolSpec {
 
 /// Gives a pool its resource.
 async fn adopt(cx: &Context, space: Option<&Space>, pool: &pb::Pool) -> anyhow::Result<()> {
-    let metadata = json!({ "name": pool.name, "labels": cx.labels("pool") });
+    let metadata = cx.unowned_metadata(&pool.name, "pool");
     let new = json!({ "apiVersion": API_VERSION, "kind": "StoragePool", "metadata": metadata, "spec": spec_of(pool) });
     let resource = cx.api.own::<StoragePool>().create(&new).await?;
     write_status(cx, space, &resource, Some(pool), &Ok(())).await

@@ -60,29 +60,47 @@ pub async fn undo_refused_uninstall(cx: &Context) -> anyhow::Result<()> {
         return Ok(());
     }
     let secrets = cx.api.own::<Secret>();
-    let selector = format!("owner=helm,name={},status=uninstalling", cx.config.release);
-    for secret in secrets.with_labels(&selector).await? {
+    let with_status = async |status| {
+        let selector = format!("owner=helm,name={},status={status}", cx.config.release);
+        secrets.with_labels(&selector).await
+    };
+    for secret in with_status("uninstalling").await? {
         let record = secret.data.as_ref().and_then(|data| data.get("release"));
-        let record = deployed(&record.context("Helm's Secret has no release")?.0)?;
+        let record = &record.context("Helm's Secret has no release")?.0;
+        let (status, record) = reinstated(record, !with_status("deployed").await?.is_empty())?;
         let patch = json!({
-            "metadata": { "labels": { "status": "deployed" } },
+            "metadata": { "labels": { "status": status } },
             "data": { "release": STANDARD.encode(record) },
         });
         if has_refused().await? {
             secrets.patch(&secret, patch).await?;
-            tracing::info!("the uninstall was refused; marked the Helm release as deployed again");
+            tracing::info!(
+                status,
+                "the uninstall was refused; restored the status of the Helm release"
+            );
         }
     }
     Ok(())
 }
 
-/// Helm's record of a release is JSON, compressed with gzip and encoded in base64.
-fn deployed(record: &[u8]) -> anyhow::Result<String> {
+/// The status that a revision had before the uninstall, and its record with that status. The record
+/// is JSON, compressed with gzip and encoded in base64.
+///
+/// Helm has overwritten the status. But a failed upgrade leaves an earlier revision `deployed`.
+fn reinstated(record: &[u8], has_deployed: bool) -> anyhow::Result<(&'static str, String)> {
     let compressed = STANDARD.decode(record)?;
     let mut release: Value = serde_json::from_reader(GzDecoder::new(compressed.as_slice()))?;
+    let has_failed = |hook: &Value| {
+        hook["last_run"]["phase"] == "Failed" && hook["events"] != json!(["pre-delete"])
+    };
+    let mut hooks = release["hooks"].as_array().into_iter().flatten();
+    let status = match has_deployed || hooks.any(has_failed) {
+        true => "failed",
+        false => "deployed",
+    };
     let info = release.get_mut("info").and_then(Value::as_object_mut);
     let info = info.context("Helm's record of the release has an unknown form")?;
-    info.insert("status".into(), "deployed".into());
+    info.insert("status".into(), status.into());
     info.insert(
         "description".into(),
         "Uninstall refused: volumes exist".into(),
@@ -90,7 +108,7 @@ fn deployed(record: &[u8]) -> anyhow::Result<String> {
     info.remove("deleted");
     let mut encoder = GzEncoder::new(Vec::new(), flate2::Compression::default());
     encoder.write_all(release.to_string().as_bytes())?;
-    Ok(STANDARD.encode(encoder.finish()?))
+    Ok((status, STANDARD.encode(encoder.finish()?)))
 }
 
 #[cfg(test)]
@@ -109,7 +127,22 @@ mod tests {
 
     #[test]
     fn a_record_of_another_form_is_left_alone() {
-        assert!(deployed(b"not base64").is_err());
-        assert!(deployed(STANDARD.encode("{}").as_bytes()).is_err());
+        assert!(reinstated(b"not base64", false).is_err());
+        assert!(reinstated(STANDARD.encode("{}").as_bytes(), false).is_err());
+    }
+
+    #[test]
+    fn a_failed_revision_stays_failed() {
+        let status = |event: &str, has_deployed| {
+            let hook = json!({ "events": [event], "last_run": { "phase": "Failed" } });
+            let release = json!({ "info": {}, "hooks": [hook] }).to_string();
+            let mut encoder = GzEncoder::new(Vec::new(), flate2::Compression::fast());
+            encoder.write_all(release.as_bytes()).unwrap();
+            let record = STANDARD.encode(encoder.finish().unwrap());
+            reinstated(record.as_bytes(), has_deployed).unwrap().0
+        };
+        assert_eq!(status("pre-delete", false), "deployed");
+        assert_eq!(status("pre-delete", true), "failed");
+        assert_eq!(status("post-install", false), "failed");
     }
 }

@@ -1,6 +1,8 @@
 //! The scheduler's rules for nodes, as far as the operator needs them to choose one.
 
-use ashlar_kube::objects::{is_deleting, name_of, node_is_ready};
+use ashlar_kube::objects::{name_of, node_is_ready};
+pub use ashlar_kube::unstable::is_cordoned;
+use ashlar_kube::unstable::taints;
 use k8s_openapi::api::core::v1::{
     Node, NodeSelector, NodeSelectorRequirement, PodSpec, Taint, Toleration,
 };
@@ -9,19 +11,6 @@ use crate::context::{annotation, label};
 
 /// On a Node: its next drain waits for nothing.
 pub const OVERRIDE: &str = "ashlar.io/allow-drain";
-
-/// Taints with which autoscalers cordon a node.
-const REMOVAL_TAINTS: [&str; 2] = ["ToBeDeletedByClusterAutoscaler", "karpenter.sh/disrupted"];
-
-fn taints(node: &Node) -> impl Iterator<Item = &Taint> {
-    node.spec.iter().flat_map(|spec| &spec.taints).flatten()
-}
-
-pub fn is_cordoned(node: &Node) -> bool {
-    node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true)
-        || is_deleting(node)
-        || taints(node).any(|taint| REMOVAL_TAINTS.contains(&taint.key.as_str()))
-}
 
 pub fn is_overridden(node: &Node) -> bool {
     annotation(node, OVERRIDE) == Some("true")

@@ -5,7 +5,7 @@
 //! - An event follows the write of a changed health, so a restart repeats none.
 //! - A status does not stay `ok` while the metadata cluster is unavailable.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -79,6 +79,7 @@ pub async fn run(cx: &Context) {
                     cx,
                     &resources.objects(),
                     &claims.objects(),
+                    &pods.objects(),
                     &volumes,
                     &disks,
                 )
@@ -99,6 +100,7 @@ async fn publish(
     cx: &Context,
     resources: &[Arc<StorageVolume>],
     claims: &[Arc<PersistentVolumeClaim>],
+    pods: &[Arc<Pod>],
     volumes: &[pb::Volume],
     disks: &[pb::Disk],
 ) -> anyhow::Result<()> {
@@ -109,6 +111,7 @@ async fn publish(
         .map(|disk| (disk.disk_id.as_slice(), disk))
         .collect();
     let (persistent, mut errors) = (persistent_volumes(cx), Errors::default());
+    let users = by_claim(pods);
     for volume in volumes {
         let id = VolumeId::from_slice(&volume.volume_id)
             .unwrap_or_default()
@@ -123,8 +126,13 @@ async fn publish(
             volume.health.clone().unwrap_or_default(),
         );
         let claim = bound_claim(&persistent, &volume.volume_id);
+        let user = claim.and_then(|claim| users.get(&claim_text(claim)?)?.values().next());
         if let Some(claim) = claim.and_then(|claim| claims.get(&claim.uid)) {
-            let recorded = claims::record(cx, volume, &persistent[&volume.volume_id], claim);
+            let bound = &persistent[&volume.volume_id];
+            let recorded = claims::record(cx, volume, bound, claim, user.copied());
+            errors.note(name, recorded.await.map_err(Into::into));
+        } else if let Some(unbound) = persistent.get(&volume.volume_id) {
+            let recorded = claims::record_kept(cx, volume, unbound);
             errors.note(name, recorded.await.map_err(Into::into));
         }
         // A new leader has its verdict within seconds.
@@ -240,7 +248,7 @@ async fn write(
                 .await?
         }
         (None, _) => {
-            let metadata = json!({ "name": name, "labels": cx.labels("volume") });
+            let metadata = cx.unowned_metadata(name, "volume");
             let new = json!({ "apiVersion": API_VERSION, "kind": "StorageVolume", "metadata": metadata, "status": status });
             resources.create(&new).await?
         }
@@ -283,8 +291,9 @@ fn keep_claims(pod: &mut Pod) {
     (pod.status, pod.metadata.labels, pod.metadata.annotations) = (None, None, None);
 }
 
-async fn report_pods(cx: &Context, pods: &[Arc<Pod>]) -> anyhow::Result<()> {
-    let mut by_claim = BTreeMap::<String, BTreeSet<String>>::new();
+/// The pods that use each claim. Both are keyed by `NAMESPACE/NAME`.
+fn by_claim(pods: &[Arc<Pod>]) -> BTreeMap<String, BTreeMap<String, &Pod>> {
+    let mut by_claim = BTreeMap::<String, BTreeMap<String, &Pod>>::new();
     for pod in pods {
         let (namespace, name) = (pod.namespace().unwrap_or_default(), name_of(&**pod));
         for volume in pod.spec.iter().flat_map(|spec| &spec.volumes).flatten() {
@@ -296,15 +305,20 @@ async fn report_pods(cx: &Context, pods: &[Arc<Pod>]) -> anyhow::Result<()> {
             by_claim
                 .entry(format!("{namespace}/{claim}"))
                 .or_default()
-                .insert(format!("{namespace}/{name}"));
+                .insert(format!("{namespace}/{name}"), pod);
         }
     }
+    by_claim
+}
+
+async fn report_pods(cx: &Context, pods: &[Arc<Pod>]) -> anyhow::Result<()> {
+    let mut by_claim = by_claim(pods);
     let persistent = persistent_volumes(cx);
     let used = persistent.keys().filter_map(|id| {
         let pods = by_claim.remove(&claim_text(bound_claim(&persistent, id)?)?)?;
         Some(pb::VolumePods {
             volume_id: id.clone(),
-            pods: pods.into_iter().collect(),
+            pods: pods.into_keys().collect(),
         })
     });
     let request = pb::ReportPodsRequest {

@@ -358,3 +358,9 @@ seLinuxOptions:
 {{- end }}
 {{- if $isOn }}{{ int64 (dig "trim" "intervalSeconds" 86400 .Values.csi) }}{{ end }}
 {{- end -}}
+
+{{/* The `resources` of a small container. Arguments: the root, and its default requests of CPU and memory. */}}
+{{- define "ashlar.auxiliaryResources" -}}
+{{- $defaults := dict "requests" (dict "cpu" (index . 1) "memory" (index . 2)) }}
+{{- mustMergeOverwrite $defaults (deepCopy ((first .).Values.auxiliaryResources | default dict)) | toJson }}
+{{- end }}

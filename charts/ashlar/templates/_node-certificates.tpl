@@ -58,8 +58,7 @@ ashlar.io/{{ .Release.Namespace }}.{{ include "ashlar.fullname" . }}
     {{- include "ashlar.env.pod" $root | nindent 4 }}
     - name: ASHLAR_LOG_FORMAT
       value: {{ $root.Values.logFormat }}
-  resources:
-    requests: { cpu: 1m, memory: 16Mi }
+  resources: {{ include "ashlar.auxiliaryResources" (list $root "1m" "16Mi") }}
   volumeMounts:
     - name: tls
       mountPath: /etc/ashlar/tls

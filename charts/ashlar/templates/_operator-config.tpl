@@ -12,6 +12,10 @@ members:
 {{- if dig "drainGuard" true (.Values.operator | default dict) }}
 guardPod:
   {{- include "ashlar.guardPod" . | nindent 2 }}
+{{- $spare := dig "spareGuardPod" "auto" (.Values.operator | default dict) }}
+{{- if kindIs "bool" $spare }}
+spareGuardPod: {{ $spare }}
+{{- end }}
 {{- end }}
 {{- if .Values.networkPolicies.enabled }}
 tunnelPorts: {{ include "ashlar.hostFacingPorts" . }}
@@ -99,8 +103,7 @@ spec:
       imagePullPolicy: {{ .Values.image.pullPolicy }}
       command: [/usr/local/bin/ashlar-operator, idle]
       {{- include "ashlar.restricted" . | nindent 6 }}
-      resources:
-        requests: { cpu: 1m, memory: 8Mi }
+      resources: {{ include "ashlar.auxiliaryResources" (list . "1m" "8Mi") }}
 {{- end }}
 
 {{/* The Job of a VolumeRevert. The operator adds the metadata and the arguments. */}}
@@ -148,6 +151,9 @@ spec:
             {{- include "ashlar.env.repository" $b | nindent 12 }}
           resources:
             requests: { cpu: 100m, memory: 128Mi }
+            {{- with ($b.resources | default dict).limits }}
+            limits: {{ toJson . }}
+            {{- end }}
           volumeMounts:
             - name: tmp
               mountPath: /tmp

@@ -92,6 +92,10 @@ spec:
             - name: ASHLAR_BACKUP_REPOSITORY
               value: {{ . | quote }}
             {{- end }}
+            {{- with $b.repositoryKey }}
+            - name: ASHLAR_BACKUP_REPOSITORY_KEY_FILE
+              value: /etc/ashlar/backup/{{ . }}
+            {{- end }}
             {{- include "ashlar.env.repository" $b | nindent 12 }}
           volumeMounts:
             - name: tmp

@@ -28,7 +28,6 @@ spec:
         {{- end }}
     spec:
       serviceAccountName: {{ $name }}-csi-controller
-      # The sidecars need it; the driver does for pod failover and RWX file systems.
       automountServiceAccountToken: true
       {{- include "ashlar.priorityClass" (list . "controller") | nindent 6 }}
       {{- include "ashlar.pullSecrets" . | nindent 6 }}
@@ -58,15 +57,12 @@ spec:
             {{- if .Values.metrics.enabled }}
             - --metrics={{ include "ashlar.any" . }}:{{ .Values.metrics.ports.csi }}
             {{- end }}
-            {{- $podFailover := include "ashlar.podFailover" . }}
-            {{- if or $c.shares.enabled $podFailover }}
             - --kubernetes=https://kubernetes.default.svc
-            {{- end }}
-            {{- if $podFailover }}
+            {{- if include "ashlar.podFailover" . }}
             - --pod-failover
+            {{- end }}
             {{- if not $c.shares.enabled }}
             - --no-shares
-            {{- end }}
             {{- end }}
             {{- if $c.shares.enabled }}
             - --share-pod=/etc/ashlar/share/pod.json

@@ -153,8 +153,7 @@ spec:
             privileged: true
             runAsUser: 0
             readOnlyRootFilesystem: true
-          resources:
-            requests: { cpu: 1m, memory: 16Mi }
+          resources: {{ include "ashlar.auxiliaryResources" (list . "1m" "16Mi") }}
           volumeMounts:
             - name: plugin
               mountPath: /csi

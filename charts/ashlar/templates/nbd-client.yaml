@@ -55,8 +55,7 @@ spec:
             privileged: true
             runAsUser: 0
             readOnlyRootFilesystem: true
-          resources:
-            requests: { cpu: 10m, memory: 32Mi }
+          resources: {{ include "ashlar.auxiliaryResources" (list . "10m" "32Mi") }}
           volumeMounts:
             - name: dev
               mountPath: /dev

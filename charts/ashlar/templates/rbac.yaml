@@ -25,6 +25,10 @@ rules:
   - apiGroups: [""]
     resources: [events]
     verbs: [list, watch, create, update, patch]
+  # For the driver itself: restored claims and stale publications.
+  - apiGroups: [events.k8s.io]
+    resources: [events]
+    verbs: [create, patch]
   - apiGroups: [storage.k8s.io]
     resources: [storageclasses, csinodes, volumeattachments, volumeattributesclasses]
     verbs: [get, list, watch]

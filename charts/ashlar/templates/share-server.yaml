@@ -36,6 +36,7 @@ spec:
       image: {{ include "ashlar.image" (list . "node") }}
       imagePullPolicy: {{ .Values.image.pullPolicy }}
       command: [/usr/local/bin/csi-driver]
+      terminationMessagePolicy: FallbackToLogsOnError
       args:
         - share-server
         - --node=$(NODE_NAME)

@@ -79,6 +79,9 @@ spec:
             - --data-dir={{ $s.dataDir }}
             - --disk-list=/run/ashlar-pod/disks
             - --skipped-log=/dev/termination-log
+            {{- if $s.formatRandomDisks }}
+            - --format-random
+            {{- end }}
             {{- range $disks }}
             - {{ printf "--disk=%s" . | quote }}
             {{- end }}
@@ -94,8 +97,7 @@ spec:
             - name: ASHLAR_LOG
               value: {{ $.Values.logLevel | quote }}
             {{- include "ashlar.env.ioBackend" $ | nindent 12 }}
-          resources:
-            requests: { cpu: 10m, memory: 32Mi }
+          resources: {{ include "ashlar.auxiliaryResources" (list $ "10m" "32Mi") }}
           volumeMounts: &storageMounts
             - name: dev
               mountPath: /dev
@@ -130,6 +132,9 @@ spec:
             {{- end }}
             {{- range $disks }}
             - {{ printf "--discover=%s" . | quote }}
+            {{- end }}
+            {{- if and $disks $s.formatRandomDisks }}
+            - --format-random
             {{- end }}
             {{- range empty $disks | ternary list $exclude }}
             - {{ printf "--exclude=%s" . | quote }}

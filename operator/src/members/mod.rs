@@ -150,6 +150,7 @@ async fn provide(cx: &Context, survey: &Survey, seat: &Seat, node: &str) -> anyh
         "metadata": {
             "generateName": format!("{}-metadata-{}-", cx.config.name, seat.ordinal),
             "labels": cx.labels(VOLUME_COMPONENT),
+            "annotations": crate::pruning::annotations(),
         },
         "spec": {
             "capacity": size.context("the member's claim requests no size")?,

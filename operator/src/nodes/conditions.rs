@@ -1,6 +1,7 @@
 //! The conditions of a StorageNode: why it cannot serve, attach or be drained.
 
 use ashlar_kube::objects::{phase, pod_is_ready};
+use ashlar_kube::unstable::{KernelCheck, init_report};
 use ashlar_proto::rpc::metadata::Departure;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
@@ -50,10 +51,10 @@ pub fn serving(seen: &Sighting<'_>) -> Option<Condition> {
         return not("NoDisk", problem.to_owned());
     }
     if seen.disks.is_empty() {
-        let skipped = seen.storage.and_then(|pod| report(pod, "disks"));
+        let skipped = seen.storage.and_then(|pod| init_report(pod, "disks"));
         let none =
             || "no device matches storage.disks; extend it, or list one in spec.disks".to_owned();
-        return not("NoDisk", skipped.unwrap_or_else(none));
+        return not("NoDisk", skipped.map_or_else(none, shortened));
     }
     let down = seen
         .disks
@@ -72,21 +73,17 @@ pub fn serving(seen: &Sighting<'_>) -> Option<Condition> {
 /// Whether pods on the node can use volumes.
 pub fn attachable(seen: &Sighting<'_>) -> Option<Condition> {
     let pod = seen.client?;
-    let report = report(pod, "check");
-    let fallback = report
-        .as_ref()
-        .and_then(|r| r.strip_prefix("LoopDevices: "));
-    let (holds, reason, message) = match (&report, problem(pod)) {
-        (Some(report), _) if fallback.is_none() => (
+    let (holds, reason, message) = match (KernelCheck::of(pod), problem(pod)) {
+        (KernelCheck::Unsupported(why), _) => (
             false,
             "KernelUnsupported",
-            format!("{report}. Then delete the nbd-client pod"),
+            format!("{}. Then delete the nbd-client pod", shortened(why)),
         ),
         (_, Some(problem)) => (false, "ClientFailing", problem),
-        _ if pod_is_ready(pod) => match fallback {
-            Some(why) => (true, "LoopDevices", why.to_owned()),
-            None => (true, "Attachable", String::new()),
-        },
+        (KernelCheck::LoopDevices(why), _) if pod_is_ready(pod) => {
+            (true, "LoopDevices", shortened(why))
+        }
+        _ if pod_is_ready(pod) => (true, "Attachable", String::new()),
         _ => (
             false,
             "ClientNotReady",
@@ -150,18 +147,8 @@ fn containers(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
     lists.flatten().flatten()
 }
 
-/// What an init container left in its termination log.
-fn report(pod: &Pod, container: &str) -> Option<String> {
-    let status = containers(pod).find(|status| status.name == container)?;
-    let message = status
-        .state
-        .as_ref()?
-        .terminated
-        .as_ref()?
-        .message
-        .as_deref()?
-        .trim();
-    (!message.is_empty()).then(|| message.chars().take(MESSAGE_CHARS_MAX).collect())
+fn shortened(message: &str) -> String {
+    message.chars().take(MESSAGE_CHARS_MAX).collect()
 }
 
 /// Why a pod does not run, if Kubernetes knows.

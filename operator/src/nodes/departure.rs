@@ -6,11 +6,14 @@
 
 use ashlar_kube::events::{EventType, node_reference};
 use ashlar_kube::objects::{is_deleting, node_of};
-use ashlar_proto::rpc::metadata::Departure;
+use ashlar_proto::ids::VolumeId;
+use ashlar_proto::rpc::metadata::{self as pb, Departure};
+use ashlar_proto::unstable::affinity::pinned_node;
+use ashlar_proto::unstable::claims;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use serde_json::json;
 
-use super::guard::{Guard, Stance, unguarded_label};
+use super::guard::{Guard, Stance, pods_wanted, unguarded_label};
 use crate::context::{Context, label};
 use crate::scheduling::{OVERRIDE, accepts, is_cordoned, is_overridden};
 
@@ -88,6 +91,7 @@ pub async fn advance(
     let node = cx.api.all::<Node>().get(name).await?;
     let guard = Guard::read(cx, name).await?;
     let facts = facts.with(node.as_ref(), &guard);
+    let wanted = node.as_ref().map_or(1, |node| pods_wanted(cx, node));
     let is_refused = node
         .as_ref()
         .is_some_and(|node| label(node, &unguarded_label(cx)).is_some());
@@ -103,9 +107,9 @@ pub async fn advance(
         Step::Rest => {
             if let Some(template) = &cx.config.guard_pod
                 && facts.is_cordoned == Some(false)
-                && guard.is_outdated()
+                && guard.is_outdated(wanted)
             {
-                guard.renew(cx, name, template).await?;
+                guard.renew(cx, name, template, wanted).await?;
             }
         }
         Step::Record(departure) => {
@@ -153,14 +157,9 @@ async fn ask(
     }
     match cx.metadata.set_departure(name, Departure::Draining).await {
         Ok(verdict) if verdict.departure() == Departure::Approved => {
+            let (type_, note) = approval(name, &cx.metadata.volumes().await?);
             guard.remove(cx).await?;
-            let note = "Every volume and the metadata can do without this node".to_owned();
-            cx.events.send(
-                node_reference(name),
-                EventType::Normal,
-                "DrainApproved",
-                note,
-            );
+            (cx.events).send(node_reference(name), type_, "DrainApproved", note);
             tracing::info!(node = name, "approved a drain");
             move_operator_off(cx, name).await?;
             Ok(None)
@@ -168,6 +167,28 @@ async fn ask(
         Ok(verdict) => Ok(Some(verdict.waits_for)),
         Err(error) => Ok(Some(error.to_string())),
     }
+}
+
+/// The event of an approved drain, with the claims that the node's removal would lose (Y2).
+fn approval(node: &str, volumes: &[pb::Volume]) -> (EventType, String) {
+    let is_only_here =
+        |v: &&pb::Volume| v.replicas == 1 && pinned_node(&v.name, &v.labels) == Some(node);
+    let name = |v: &pb::Volume| {
+        let id = VolumeId::from_slice(&v.volume_id).unwrap_or_default();
+        let claim = claims::claim(id, |key| v.labels.get(key));
+        claim.unwrap_or_else(|| v.name.clone())
+    };
+    let pinned = Vec::from_iter(volumes.iter().filter(is_only_here).map(name));
+    if pinned.is_empty() {
+        let note = "Every volume and the metadata can do without this node";
+        return (EventType::Normal, note.to_owned());
+    }
+    let (count, pinned) = (pinned.len(), pinned.join(", "));
+    let note = format!(
+        "The node may reboot. Removing it or erasing its disks loses the only copy of {count} \
+         pinned volume(s), which are offline until it returns: {pinned}"
+    );
+    (EventType::Warning, note)
 }
 
 /// The operator tolerates a cordon, so its pod may have returned to the node that is about to go.

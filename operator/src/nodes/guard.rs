@@ -8,7 +8,7 @@
 
 use ashlar_kube::objects::{has_ended, is_deleting, name_of, phase};
 use ashlar_kube::{ApiError, delete_uid};
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use serde_json::{Value, json};
 
@@ -52,6 +52,15 @@ pub fn is_guard_pod(pod: &Pod) -> bool {
 /// On a Node whose guard cannot be created. The chart's admission policy then refuses its cordon.
 pub fn unguarded_label(cx: &Context) -> String {
     format!("unguarded.ashlar.io/{}", cx.config.name)
+}
+
+/// The number of guard pods of a node. With two, the budget allows one disruption, which AKS and
+/// Karpenter demand before they begin a drain. The drain then waits for the other pod.
+pub fn pods_wanted(cx: &Context, node: &Node) -> usize {
+    // Karpenter would also begin to consolidate nodes, whose data it does not see.
+    let is_of_aks = label(node, "kubernetes.azure.com/cluster").is_some()
+        && label(node, "karpenter.sh/nodepool").is_none();
+    1 + usize::from(cx.config.spare_guard_pod.unwrap_or(is_of_aks))
 }
 
 fn budget_name(cx: &Context, node: &str) -> String {
@@ -127,14 +136,40 @@ impl Guard {
         pods.max_by_key(|pod| (phase(pod) == "Running", !has_ended(pod)))
     }
 
-    pub fn is_outdated(&self) -> bool {
-        self.stance() == Stance::Standing && !self.present().all(is_current)
+    fn guard_pods(&self) -> Vec<&Pod> {
+        let is_guard = |pod: &&Pod| label(*pod, COMPONENT) == Some(GUARD);
+        self.present().filter(is_guard).collect()
+    }
+
+    /// Whether it stands, but with pods of an earlier release or without `wanted` live guard pods.
+    pub fn is_outdated(&self, wanted: usize) -> bool {
+        let guards = self.guard_pods();
+        let is_whole = guards.len() == wanted && !guards.iter().any(|pod| has_ended(pod));
+        self.stance() == Stance::Standing && !(is_whole && self.present().all(is_current))
     }
 
     /// Takes the next step in replacing outdated pods. An old pod leaves by eviction, so the budget
     /// keeps one guard even if a drain begins meanwhile.
-    pub async fn renew(&self, cx: &Context, node: &str, template: &Value) -> anyhow::Result<()> {
-        let pods = cx.api.own::<Pod>();
+    pub async fn renew(
+        &self,
+        cx: &Context,
+        node: &str,
+        template: &Value,
+        wanted: usize,
+    ) -> anyhow::Result<()> {
+        let (pods, guards) = (cx.api.own::<Pod>(), self.guard_pods());
+        if self.present().all(is_current) {
+            match guards.iter().find(|pod| has_ended(pod)) {
+                Some(ended) => pods.delete(name_of(*ended), &delete_uid(*ended)).await?,
+                None if guards.len() < wanted => create_pod(cx, node, GUARD, template).await?,
+                None => {
+                    let spare = guards.iter().min_by_key(|pod| phase(pod) == "Running");
+                    if let Some(spare) = spare.filter(|_| guards.len() > wanted) {
+                        pods.evict(spare).await?;
+                    }
+                }
+            }
+        }
         for old in self.present().filter(|pod| !is_current(pod)) {
             let component = label(old, COMPONENT).unwrap_or_default();
             let is_successor =

@@ -3,10 +3,11 @@
 //! Invariants:
 //! - Unless the values insist, a cluster that was set up with labels or disks of its own gets none.
 //! - Only a node without any disk gets one, and no device is ever formatted.
-//! - Nodes with one kernel get their files in turn, so that each sees the space that is left.
+//! - Nodes with one kernel get and grow their files in turn, so that each sees the space that is left.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::anyhow;
 use ashlar_kube::objects::name_of;
@@ -28,6 +29,8 @@ pub const STORAGE_LABEL: &str = "ashlar.io/storage";
 const CHOSEN: &str = "ashlar.io/host-disk";
 /// Nodes whose daemons are asked at a time.
 const CONCURRENT_MAX: usize = 8;
+/// Pause between the rounds in which files grow.
+pub const GROWTH_PAUSE: Duration = Duration::from_secs(60);
 
 fn is_in_use(settings: &HostDisk, nodes: &[Arc<Node>], disks: &[pb::Disk]) -> bool {
     let is_new = disks.is_empty()
@@ -54,12 +57,17 @@ struct Host<'a> {
     daemon: Option<&'a pb::Node>,
     file_system: FileSystem,
     has_file: bool,
-    /// Whether its daemon is asked for a file in this round.
+    /// Whether its daemon is asked in this round to create or to grow its file.
     is_due: bool,
 }
 
-/// Labels new nodes and gives them their files. Returns why that failed, by node.
-pub async fn round(cx: &Context, settings: &HostDisk) -> anyhow::Result<BTreeMap<String, String>> {
+/// Labels new nodes and gives them their files. Returns why that failed, by node. With
+/// `grows`, existing files take the space that the rule gives them now.
+pub async fn round(
+    cx: &Context,
+    settings: &HostDisk,
+    grows: bool,
+) -> anyhow::Result<BTreeMap<String, String>> {
     let (nodes, disks) = (cx.nodes.objects(), cx.metadata.disks().await?);
     if !is_in_use(settings, &nodes, &disks) {
         return Ok(BTreeMap::new());
@@ -80,6 +88,9 @@ pub async fn round(cx: &Context, settings: &HostDisk) -> anyhow::Result<BTreeMap
         .iter()
         .filter_map(|node| host(settings, node, &daemons, &disks));
     let mut hosts: Vec<_> = hosts.collect();
+    for host in hosts.iter_mut().filter(|_| grows) {
+        host.is_due |= host.has_file && host.daemon.is_some();
+    }
     let due = hosts.iter().filter(|host| host.is_due);
     let due: Vec<_> = due.map(|host| host.file_system.clone()).collect();
     hosts.retain(|host| due.iter().any(|other| other.may_be(&host.file_system)));
@@ -183,7 +194,9 @@ async fn add_file(
         .get_status(daemon::GetStatusRequest::default())
         .await
         .map_err(explain)?;
-    if !status.into_inner().disks.is_empty() {
+    let served = status.into_inner().disks;
+    let has_file = (served.iter()).any(|disk| disk.path == settings.path && !disk.failed);
+    if !served.is_empty() && !has_file {
         return Ok(());
     }
     let request = daemon::AddDiskRequest {
@@ -199,11 +212,12 @@ async fn add_file(
         request_id: request_id(),
         ..Default::default()
     };
-    let disk = client
-        .add_disk(request)
-        .await
-        .map_err(explain)?
-        .into_inner();
+    let added = client.add_disk(request).await;
+    if has_file {
+        // The daemon logs a growth, and its failure. One of an earlier release refuses.
+        return Ok(());
+    }
+    let disk = added.map_err(explain)?.into_inner();
     tracing::info!(
         node = node.name,
         bytes = disk.capacity_bytes,

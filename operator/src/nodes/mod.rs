@@ -11,6 +11,7 @@ mod waiting;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Instant;
 
 use ashlar_kube::objects::{is_deleting, name_of, node_is_ready, node_of};
 use ashlar_kube::{Cache, Object};
@@ -123,8 +124,11 @@ pub async fn run(cx: &Context) {
         let Some(settings) = &cx.config.host_disk else {
             return;
         };
+        let mut grown: Option<Instant> = None;
         repeat("disk-files", SLOW, async || {
-            let problems = host_disk::round(cx, settings).await?;
+            let grows = grown.is_none_or(|at| at.elapsed() >= host_disk::GROWTH_PAUSE);
+            let problems = host_disk::round(cx, settings, grows).await?;
+            grown = grows.then(Instant::now).or(grown);
             let mut errors = Errors::default();
             for (node, problem) in &problems {
                 errors.note::<()>(node, Err(anyhow::anyhow!("{problem}")));
@@ -291,7 +295,11 @@ async fn advance(
         is_ours: seen.registered.is_some() && seen.is_in_kubernetes(),
         recorded: seen.is_known.then_some(seen.departure),
     };
-    if facts.with(seen.node, &seen.guard).step() == Step::Rest && !seen.guard.is_outdated() {
+    let is_outdated =
+        |node| !is_cordoned(node) && seen.guard.is_outdated(guard::pods_wanted(cx, node));
+    if facts.with(seen.node, &seen.guard).step() == Step::Rest
+        && !seen.node.is_some_and(is_outdated)
+    {
         return Ok(None);
     }
     let obstacle = async || {

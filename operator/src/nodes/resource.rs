@@ -48,7 +48,7 @@ pub async fn publish(cx: &Context, seen: &Sighting<'_>) -> anyhow::Result<()> {
         }
         Some(resource) => resource.clone(),
         None if is_wanted && is_object_name(seen.name) => {
-            let metadata = json!({ "name": seen.name, "labels": cx.labels("storage-node") });
+            let metadata = cx.unowned_metadata(seen.name, "storage-node");
             let new = json!({ "apiVersion": API_VERSION, "kind": "StorageNode", "metadata": metadata, "spec": {} });
             resources.create(&new).await?
         }

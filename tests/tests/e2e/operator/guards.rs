@@ -81,6 +81,43 @@ pub fn old_guards_are_replaced_without_a_gap(world: &World) {
     });
 }
 
+/// AKS demands that a budget's `minAvailable` is below its pods, and Karpenter that it allows one.
+pub fn a_spare_guard_lets_a_drain_begin_but_not_end(world: &World) {
+    let api = &world.api;
+    let label = |value: Value| {
+        let labels = json!({ "kubernetes.azure.com/cluster": value });
+        api.patch(
+            "nodes",
+            "node-2",
+            &json!({ "metadata": { "labels": labels } }),
+        );
+    };
+    let wait_budget = |pods: u64| {
+        world.wait("the budget", || {
+            api.all("poddisruptionbudgets").into_iter().find(|budget| {
+                let status = &budget["status"];
+                budget["metadata"]["annotations"]["ashlar.io/node"] == "node-2"
+                    && (status["expectedPods"] == pods && status["disruptionsAllowed"] == pods - 1)
+            })
+        })
+    };
+    let guards = || {
+        let mut pods = pods_of(world, "drain-guard");
+        pods.retain(|pod| {
+            pod["spec"]["nodeName"] == "node-2" && pod["metadata"]["deletionTimestamp"].is_null()
+        });
+        pods
+    };
+    label(json!("group"));
+    assert_eq!(wait_budget(2)["spec"]["minAvailable"], 1);
+    let both = guards();
+    both.iter().for_each(|pod| _ = api.evict(name(pod)));
+    assert!(guards().iter().any(|pod| name(pod) == name(&both[1])));
+    world.wait("a new spare", || (guards().len() == 2).then_some(()));
+    label(Value::Null);
+    wait_budget(1);
+}
+
 /// One pass of Karpenter's drain. Returns whether it would now terminate the machine.
 ///
 /// It ignores pods that tolerate its taint, evicts critical pods after the others, and waits for

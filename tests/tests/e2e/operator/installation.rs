@@ -88,6 +88,25 @@ pub fn a_pod_gets_its_nodes_certificate(world: &World) {
     assert!(run_ok("openssl", &["x509", "-text", "-in", &own]).contains("node-2"));
 }
 
+pub fn argo_cd_prunes_nothing(world: &World) {
+    for kind in [
+        "persistentvolumes",
+        "storagenodes",
+        "storagepools",
+        "storagevolumes",
+    ] {
+        let mut objects = world.api.all(kind);
+        objects.retain(|o| {
+            o["metadata"]["labels"]["app.kubernetes.io/managed-by"] == "ashlar-operator"
+        });
+        assert!(!objects.is_empty(), "{kind}");
+        for object in objects {
+            let options = &object["metadata"]["annotations"]["argocd.argoproj.io/sync-options"];
+            assert_eq!(options, "Prune=false", "{object}");
+        }
+    }
+}
+
 pub fn a_refused_uninstall_is_undone(world: &World) {
     let script = r#"echo '{"info":{"status":"uninstalling"}}' | gzip | base64 --wrap=0"#;
     let labels = json!({ "owner": "helm", "name": "ashlar", "status": "uninstalling" });

@@ -33,8 +33,10 @@ fn the_default_install_withstands_other_tools() {
         members::a_default_class_of_ashlar_strands_no_member(&world);
         guards::a_refused_guard_is_reported_and_blocks_the_cordon(&world);
         guards::old_guards_are_replaced_without_a_gap(&world);
+        guards::a_spare_guard_lets_a_drain_begin_but_not_end(&world);
         guards::karpenter_waits_for_redundancy(&world);
         space::a_full_pool_is_reported(&world);
+        installation::argo_cd_prunes_nothing(&world);
         trust::another_rendering_keeps_the_ca(&world);
         trust::a_deliberate_rotation_is_followed(&world);
     }
