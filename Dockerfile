@@ -1,7 +1,7 @@
 # Ashlar's two images. Build one with `--target ashlar` or `--target ashlar-node`.
 #
 #   ashlar        metadata-raft, storage-daemon, the operator and the ashlar command; nothing else on top of the base but certificate authorities, xz and bzip2
-#   ashlar-node   nbd-client, csi-driver and the operator's certificate agent, with the programs that they start: mkfs, fsck, mount, cryptsetup, modprobe, NFS servers
+#   ashlar-node   nbd-client, csi-driver and the operator's certificate agent, with the programs that they start: mkfs, fsck, mount, cryptsetup, modprobe, NFS servers; and rsync for `kubectl ashlar move`
 #
 # Arguments:
 #   BASE      a Debian 12 image, or what is like it, for the result
@@ -47,7 +47,7 @@ CMD ["/usr/local/bin/ashlar", "help"]
 FROM ${BASE} AS ashlar-node
 # NFS-Ganesha finds its export in /etc/mtab, which Docker creates and containerd does not.
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends e2fsprogs xfsprogs cryptsetup-bin dmsetup util-linux mount kmod fuse3 libnbd-bin \
+    && apt-get install -y --no-install-recommends e2fsprogs xfsprogs cryptsetup-bin dmsetup util-linux mount kmod fuse3 libnbd-bin rsync \
         nfs-common nfs-kernel-server nfs-ganesha nfs-ganesha-vfs \
     && ln -sf ../proc/self/mounts /etc/mtab \
     && apt-get clean \

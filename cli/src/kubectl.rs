@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use ashlar_platform::input::file;
+use ashlar_proto::ids::VolumeId;
 use serde_json::Value;
 
 use crate::error::{CliError, Result};
@@ -74,9 +75,10 @@ pub fn objects<'a>(list: &'a Value, kind: &str) -> std::result::Result<&'a [Valu
     }
 }
 
-/// `NAMESPACE/NAME` of the claim that a volume with these labels was provisioned for.
-pub fn claim_of(labels: &HashMap<String, String>) -> Option<String> {
-    ashlar_proto::labels::claim(|key| labels.get(key))
+/// `NAMESPACE/NAME` of the claim that a volume was last bound to or provisioned for.
+pub fn claim_of(volume_id: &[u8], labels: &HashMap<String, String>) -> Option<String> {
+    let id = VolumeId::from_slice(volume_id).unwrap_or_default();
+    ashlar_proto::unstable::claims::claim(id, |key| labels.get(key))
 }
 
 #[cfg(test)]

@@ -66,7 +66,7 @@ impl TrashedView {
             id: output::id_text(&volume.volume_id),
             name: volume.name,
             pool: volume.pool,
-            claim: claim_of(&volume.labels),
+            claim: claim_of(&volume.volume_id, &volume.labels),
             size_bytes: volume.size_bytes,
             used_bytes: volume.used_bytes,
             labels: volume.labels.into_iter().collect(),
@@ -132,7 +132,7 @@ async fn restore(volume: &str, name: Option<&str>, context: &mut Context) -> Res
         .call(&doing, request, async |mut c, q| c.restore_volume(q).await)
         .await?;
     let mut sentence = format!("restored volume {}", volume.name);
-    if let Some(claim) = claim_of(&volume.labels) {
+    if let Some(claim) = claim_of(&volume.volume_id, &volume.labels) {
         sentence.push_str(&format!(
             "; to bind it again, apply the output of `ashlar volume pv {} --claim {claim}`",
             volume.name

@@ -4,9 +4,14 @@
 //! - The admin certificate stays in the cluster, and the CLI is of the cluster's own release.
 //! - It never chooses between several installations.
 
+mod cluster;
 mod dashboard;
+mod dialog;
+mod moves;
+mod objects;
 mod pod;
 mod restore;
+mod space;
 
 use std::io::{self, IsTerminal as _};
 use std::os::unix::process::CommandExt as _;
@@ -26,6 +31,7 @@ Usage: kubectl ashlar [-n NAMESPACE] [--context NAME] [--kubeconfig FILE] COMMAN
 
 `kubectl ashlar help` lists the commands. They run in a pod, so pass files as - on standard input.
 `kubectl ashlar restore --help` describes the restore of claims from their backups.
+`kubectl ashlar move --help` describes the move of claims to another StorageClass.
 `kubectl ashlar dashboard` serves the dashboard on this machine.";
 
 /// Options that kubectl gets, each with a value.
@@ -85,7 +91,9 @@ impl Arguments {
             ["metadata", "backup", file] if *file != "-" => Err(format!(
                 "the file would stay in the pod; run `kubectl ashlar metadata backup - >{file}`"
             )),
-            [own @ ("dashboard" | "restore"), ..] => Err(format!("put the options after `{own}`")),
+            [own @ ("dashboard" | "move" | "restore"), ..] => {
+                Err(format!("put the options after `{own}`"))
+            }
             ["backup", "claims" | "init", ..] => Ok(MEMBER),
             ["backup", ..]
             | ["snapshot", "revert", ..]
@@ -126,11 +134,11 @@ fn run() -> Result<(), Failure> {
     {
         return terminal::print(HELP).map_err(|error| (1, error.to_string()));
     }
-    if arguments.ashlar[0] == "restore" {
-        return restore::run(&arguments);
-    }
-    if arguments.ashlar[0] == "dashboard" {
-        return dashboard::run(&arguments);
+    match arguments.ashlar[0].as_str() {
+        "dashboard" => return dashboard::run(&arguments),
+        "move" => return moves::run(&arguments),
+        "restore" => return restore::run(&arguments),
+        _ => {}
     }
     let pod = Pod::find(&arguments, arguments.target().map_err(usage)?)?;
     let names_stdin = |word: &String| word == "-" || word.ends_with("=-");

@@ -38,6 +38,22 @@ pub const TOOLBOX: Target = Target {
     container: "toolbox",
     hint: "set the chart values backups.enabled and backups.toolbox.enabled",
 };
+pub const NODE_PLUGIN: Target = Target {
+    component: "csi-node",
+    container: "csi-driver",
+    hint: "pass --image",
+};
+
+/// The image of a container of the chart.
+pub fn image(arguments: &Arguments, target: Target) -> Result<String, Failure> {
+    let running = running(&list(arguments, target)?, target)?;
+    let image = |pod| Some(container(pod, target)?["image"].as_str()?.to_owned());
+    let Target {
+        component, hint, ..
+    } = target;
+    let none = format!("no Ashlar {component} pod is running; {hint}");
+    running.iter().find_map(image).ok_or((1, none))
+}
 
 pub struct Pod<'a> {
     arguments: &'a Arguments,

@@ -111,6 +111,18 @@ pub enum BackupCommand {
 /// Names the key file where `--key-file` does not.
 pub(super) const KEY_FILE_VARIABLE: &str = "ASHLAR_BACKUP_KEY_FILE";
 
+/// Names the key file of the repository in `ASHLAR_BACKUP_REPOSITORY`, and of no other.
+pub(super) const REPOSITORY_KEY_VARIABLE: &str = "ASHLAR_BACKUP_REPOSITORY_KEY_FILE";
+
+/// A repository with the key file that was given, or else that of the default repository.
+pub(super) fn location(url: String, key_file: Option<PathBuf>) -> Location {
+    let default = std::env::var("ASHLAR_BACKUP_REPOSITORY").unwrap_or_default();
+    let is_default = default.trim_end_matches('/') == url.trim_end_matches('/');
+    let of_default = std::env::var_os(REPOSITORY_KEY_VARIABLE).filter(|_| is_default);
+    let key_file = key_file.or(of_default.map(PathBuf::from));
+    Location { url, key_file }
+}
+
 /// Which repository.
 #[derive(Args, Clone, Debug)]
 pub struct RepositoryArgs {
@@ -125,16 +137,14 @@ pub struct RepositoryArgs {
     )]
     url: String,
     /// File with the repository's key: 32 bytes, 64 hexadecimal digits, or a passphrase
+    /// [default: ASHLAR_BACKUP_REPOSITORY_KEY_FILE, for the repository in the environment]
     #[arg(long, value_name = "FILE", env = KEY_FILE_VARIABLE)]
     key_file: Option<PathBuf>,
 }
 
 impl RepositoryArgs {
     fn location(&self) -> Location {
-        Location {
-            url: self.url.clone(),
-            key_file: self.key_file.clone(),
-        }
+        location(self.url.clone(), self.key_file.clone())
     }
 
     async fn open(&self) -> Result<Repository> {

@@ -14,7 +14,7 @@ use futures::FutureExt as _;
 use serde::Serialize;
 
 use super::luks::{self, Key};
-use crate::commands::backup::KEY_FILE_VARIABLE;
+use crate::commands::backup::{KEY_FILE_VARIABLE, location};
 use crate::commands::{Context, trash};
 use crate::error::{CliError, Result};
 use crate::output::{Column, cell};
@@ -148,7 +148,7 @@ async fn of_copies(
         return Ok(rows);
     };
     let key_file = args.key_file.clone();
-    match Box::pin(of_backups(Location { url, key_file })).await {
+    match Box::pin(of_backups(location(url, key_file))).await {
         Ok(backups) => rows.extend(backups),
         Err(error) => rows.push(Row::new("backup", "", "", Err(error.message))),
     }

@@ -97,7 +97,7 @@ impl OrphanView {
             name: volume.name.clone(),
             size_bytes: volume.size_bytes,
             pool: volume.pool.clone(),
-            claim: claim_of(&volume.labels),
+            claim: claim_of(&volume.volume_id, &volume.labels),
             created_unix_ms: volume.created_unix_ms,
             unused_since_unix_ms: volume.idle_since_unix_ms,
             deleted: false,

@@ -146,7 +146,7 @@ impl VolumeView {
             clean: volume.clean,
             opened_once: volume.opened_once,
             created_unix_ms: volume.created_unix_ms,
-            claim: crate::kubectl::claim_of(&volume.labels),
+            claim: crate::kubectl::claim_of(&volume.volume_id, &volume.labels),
             labels: volume.labels.clone().into_iter().collect(),
             holder: volume.holder.as_ref().map(AttachmentView::new),
             holder_away: volume.holder_absent,

@@ -24,10 +24,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::cluster::Cluster;
-use super::objects::{annotation, is_bound, name, namespace, source_name};
+use super::Options;
 use super::plan::{BACKUP_ANNOTATION, Item, Plan, UNTIL_ANNOTATION};
-use super::{Options, say};
+use crate::cluster::Cluster;
+use crate::dialog::say;
+use crate::objects::{annotation, is_bound, name, namespace, source_name};
 
 /// The scheduler's signal to provision a claim of a class with `WaitForFirstConsumer`.
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";

@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::SystemTime;
 
 use ashlar_proto::backup_request::MARKER;
+use ashlar_proto::class_schedule::{BACKUP_LABEL, ClassSchedule};
 use ashlar_proto::labels::CLAIM_VOLUME_MODE;
 use ashlar_proto::unstable::backup_order::{self, Point};
+use metadata_raft::unstable::Times;
 use serde::Deserialize;
 
 use super::format_time;
@@ -37,6 +39,10 @@ pub struct Backup {
 }
 
 impl Backup {
+    fn is_scheduled(&self) -> bool {
+        !["", MARKER].contains(&self.schedule.as_str())
+    }
+
     fn point(&self) -> Point {
         let id = |text: &str| text.parse().unwrap_or_default();
         let point = Point {
@@ -93,6 +99,24 @@ pub fn latest<'a>(
     };
     let by_claim = by_claim.into_iter();
     by_claim.map(|(claim, all)| (claim, choose(all))).collect()
+}
+
+/// The newest backup of the cluster, if `backup`'s schedule should have run again by then and has
+/// not. `all` are the cluster's backups. That is so after its namespace or last claim was deleted.
+pub fn outlived_by<'a>(backup: &Backup, all: &[&'a Backup]) -> Option<&'a Backup> {
+    let runs = all.iter().filter(|other| other.schedule == backup.schedule);
+    let runs: BTreeSet<u64> = runs.map(|other| other.snapshot_unix_ms).collect();
+    let last = *runs.last().filter(|_| backup.is_scheduled())?;
+    let class = backup.labels.get(BACKUP_LABEL);
+    let times = class.and_then(|label| Times::parse(ClassSchedule::parse(label)?.cron).ok());
+    let pauses = runs.iter().zip(runs.iter().skip(1)).map(|(a, b)| b - a);
+    // Only a class's schedule records its times.
+    let due = match times {
+        Some(times) => times.next(last)?,
+        None => last + pauses.max().unwrap_or(1),
+    };
+    let newest = all.iter().max_by_key(|other| other.snapshot_unix_ms)?;
+    (newest.snapshot_unix_ms >= due).then_some(*newest)
 }
 
 /// The chosen backups and the remarks on them, by claim.
@@ -176,7 +200,7 @@ impl<'a> Choice<'a> {
     /// every instant that they shared.
     fn check_schedules(&mut self, ignore_groups: bool) {
         let mut scheduled: Vec<_> = self.backups.values().copied().collect();
-        scheduled.retain(|backup| !["", MARKER].contains(&backup.schedule.as_str()));
+        scheduled.retain(|backup| backup.is_scheduled());
         scheduled.sort_by_key(|backup| backup.snapshot_unix_ms);
         let newest: BTreeMap<_, _> = scheduled.iter().map(|b| (&b.schedule, *b)).collect();
         let may_refuse = !ignore_groups && self.problems.is_empty();

@@ -5,21 +5,16 @@
 
 mod apply;
 mod backups;
-mod cluster;
-mod objects;
 mod plan;
-
-use std::io::{self, IsTerminal as _};
 
 use ashlar_cli::unstable::error::{CliError, Result};
 use ashlar_platform::input::duration;
 use ashlar_platform::input::labels::{Selector, pair};
-use ashlar_platform::terminal;
 use clap::Parser;
 
-use self::cluster::Cluster;
 use self::plan::Plan;
-use crate::pod::{MEMBER, Pod};
+use crate::cluster::Cluster;
+use crate::dialog::{confirm, say};
 use crate::{Arguments, Failure};
 
 /// Recreate claims from their backups in the default repository.
@@ -87,22 +82,12 @@ fn format_time(unix_ms: u64) -> String {
     time.format("%F %T UTC").to_string()
 }
 
-/// Whether `claim`, a `NAMESPACE/NAME`, is `name` or in the namespace `name`.
-fn is_named(claim: &str, name: &str) -> bool {
-    claim == name || claim.split_once('/').is_some_and(|(of, _)| of == name)
-}
-
-fn say(text: &str) -> Result<()> {
-    terminal::print(&terminal::escape_lines(text))
-        .map_err(|error| CliError::error(error.to_string()))
-}
-
 /// Runs the command. The first of `arguments.ashlar` is its name.
 pub fn run(arguments: &Arguments) -> std::result::Result<(), Failure> {
     let mut words = arguments.ashlar.clone();
     "kubectl ashlar restore".clone_into(&mut words[0]);
     let options = Options::parse_from(words);
-    let cluster = Cluster::new(arguments, Pod::find(arguments, MEMBER)?);
+    let cluster = Cluster::new(arguments);
     restore(&cluster, &options).map_err(|error| (error.kind.exit_code(), error.message))
 }
 
@@ -118,19 +103,7 @@ fn restore(cluster: &Cluster<'_>, options: &Options) -> Result<()> {
         return Ok(());
     }
     if !options.yes {
-        confirm()?;
+        confirm("restore these claims")?;
     }
     apply::run(cluster, options, &plan)
-}
-
-fn confirm() -> Result<()> {
-    if !io::stdin().is_terminal() {
-        return Err(CliError::usage("pass --yes to carry out this plan"));
-    }
-    say("Type yes to restore these claims:")?;
-    let mut answer = String::new();
-    match io::stdin().read_line(&mut answer) {
-        Ok(_) if answer.trim() == "yes" => Ok(()),
-        _ => Err(CliError::usage("not confirmed; nothing was restored")),
-    }
 }

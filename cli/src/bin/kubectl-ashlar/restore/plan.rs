@@ -11,12 +11,12 @@ use ashlar_proto::labels;
 use comfy_table::{Table, presets};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::api::storage::v1::StorageClass;
-use serde::Deserialize;
 
 use super::backups::{self, Backup, History};
-use super::cluster::Cluster;
-use super::objects::{annotation, class_name, is_bound, name, parameter};
-use super::{Options, format_time, is_named};
+use super::{Options, format_time};
+use crate::cluster::Cluster;
+use crate::objects::{annotation, class_name, is_bound, is_named, name, parameter};
+use crate::space::{self, Need};
 
 /// On a claim until its restore has ended: the backup's id.
 pub const BACKUP_ANNOTATION: &str = "ashlar.io/restore-backup";
@@ -46,16 +46,6 @@ pub struct Item {
     pub attributes_class: Option<String>,
     pub access_modes: Vec<String>,
     pub volume_mode: String,
-}
-
-#[derive(Deserialize)]
-struct Pool {
-    name: String,
-    replicas: u64,
-    overprovision_percent: u64,
-    capacity_bytes: u64,
-    used_bytes: u64,
-    provisioned_bytes: u64,
 }
 
 fn mapped<'a>(map: &'a [(String, String)], old: &'a str) -> &'a str {
@@ -143,7 +133,7 @@ impl Plan {
         if !plan.items.is_empty() {
             plan.check_kubernetes(cluster);
             plan.measure(cluster)?;
-            plan.check_space(options, &cluster.ashlar::<Vec<Pool>>(&["pool", "list"])?);
+            plan.check_space(cluster, options)?;
         }
         Ok(plan)
     }
@@ -202,7 +192,20 @@ impl Plan {
         let notes = choice.notes.iter();
         (self.notes).extend(notes.map(|(claim, note)| format!("{claim} {note}")));
         let mut targets = BTreeSet::new();
+        let of_source = history
+            .iter()
+            .filter(|b| Some(&b.cluster_id) == source.as_ref());
+        let until = options.at.unwrap_or(u64::MAX);
+        let of_source = Vec::from_iter(of_source.filter(|b| b.snapshot_unix_ms <= until));
         for backup in choice.backups.into_values() {
+            if let Some(newest) = backups::outlived_by(backup, &of_source) {
+                self.notes.push(format!(
+                    "{} may be obsolete or deleted: its schedule stopped, while the cluster made \
+                     backups until {}; --exclude leaves it out",
+                    backup.claim,
+                    format_time(newest.snapshot_unix_ms)
+                ));
+            }
             let item = self.item(options, backup, existing(backup));
             let newer = latest[backup.claim.as_str()].clone();
             let newer = newer.map_or_else(|candidates| candidates, |only| vec![only]);
@@ -370,43 +373,20 @@ impl Plan {
         Ok(())
     }
 
-    fn check_space(&mut self, options: &Options, pools: &[Pool]) {
-        // Of all replicas, by pool: the data, and the sizes.
-        let mut needs = vec![(0, 0); pools.len()];
-        for item in self.items.iter().filter(|item| !item.is_resumed) {
-            let Some(class) = self.classes.iter().find(|&c| name(c) == item.class) else {
-                continue;
-            };
-            let at = match parameter(class, "pool") {
-                Some(named) => pools.iter().position(|pool| pool.name == named),
-                None => (pools.len() == 1).then_some(0),
-            };
-            let Some(at) = at else {
-                let problem = format!("StorageClass {} names no existing pool", item.class);
-                self.problems.push(format!("{}: {problem}", item.target));
-                continue;
-            };
-            let replicas = parameter(class, "replicas").unwrap_or_default().parse();
-            let replicas: u64 = replicas.unwrap_or(pools[at].replicas);
-            needs[at].0 += item.data_bytes() * replicas;
-            needs[at].1 += item.backup.size_bytes * replicas;
-        }
-        for (pool, (data, sizes)) in pools.iter().zip(needs).filter(|(_, need)| need.1 > 0) {
-            let free = pool.capacity_bytes.saturating_sub(pool.used_bytes);
-            let limit = (pool.capacity_bytes / 100).saturating_mul(pool.overprovision_percent);
-            let unpromised = limit.saturating_sub(pool.provisioned_bytes);
-            let [a, b, c, d] = [data, free, sizes, unpromised].map(size::format);
-            let line = format!(
-                "pool {}: the replicas need {a} of {b} free, and provision {c} of {d} allowed",
-                pool.name
-            );
-            if (data > free || sizes > unpromised) && !options.ignore_space {
-                let hint = "add disks, restore fewer claims, or pass --ignore-space";
-                self.problems.push(format!("{line}; {hint}"));
-            } else {
-                self.notes.push(line);
-            }
-        }
+    fn check_space(&mut self, cluster: &Cluster<'_>, options: &Options) -> Result<()> {
+        let new = self.items.iter().filter(|item| !item.is_resumed);
+        let needs = new.filter_map(|item| {
+            Some(Need {
+                claim: &item.target,
+                class: self.classes.iter().find(|&c| name(c) == item.class)?,
+                data_bytes: item.data_bytes(),
+                size_bytes: item.backup.size_bytes,
+            })
+        });
+        let verdict = space::check(cluster, &Vec::from_iter(needs), options.ignore_space)?;
+        self.notes.extend(verdict.notes);
+        self.problems.extend(verdict.problems);
+        Ok(())
     }
 }
 

@@ -1,4 +1,4 @@
-//! The optional fields of Kubernetes objects that a restore reads. An absent name is empty.
+//! The optional fields of Kubernetes objects that the plugin reads. An absent name is empty.
 
 use k8s_openapi::Metadata;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
@@ -33,4 +33,9 @@ pub fn source_name(claim: &PersistentVolumeClaim) -> Option<&str> {
 pub fn is_bound(claim: &PersistentVolumeClaim) -> bool {
     let status = claim.status.as_ref();
     status.and_then(|status| status.phase.as_deref()) == Some("Bound")
+}
+
+/// Whether `claim`, a `NAMESPACE/NAME`, is `name` or in the namespace `name`.
+pub fn is_named(claim: &str, name: &str) -> bool {
+    claim == name || claim.split_once('/').is_some_and(|(of, _)| of == name)
 }

@@ -1,0 +1,67 @@
+#!/bin/bash
+# The mover: makes /new equal to /old (docs/internals/claim-move.md, Z3).
+# It creates /tmp/ready after the first pass, and repeats passes until /tmp/final exists. It exits 0 only if a
+# comparison that began after that found no difference.
+set -euo pipefail
+old=${OLD:-/old} new=${NEW:-/new} state=${STATE:-/tmp} result=${RESULT:-/dev/termination-log}
+export LC_ALL=C
+trap 'exit 143' TERM
+
+fail() {
+    echo "$1" >&2
+    exit 1
+}
+
+# The node sets SELinux labels, and --acls copies what is under system. Times count with their nanoseconds.
+copy() {
+    rsync --archive --hard-links --acls --xattrs --sparse --numeric-ids --delete --modify-window=-1 \
+        --filter='-x security.selinux' --filter='-x system.*' --no-human-readable "$@" "$old/" "$new/"
+}
+
+# Writes only the changed blocks of a changed file.
+update() {
+    copy --inplace --no-whole-file --stats
+}
+
+differences() {
+    copy --checksum --dry-run --itemize-changes
+}
+
+linked() {
+    (cd "$1" && find . ! -type d -links +1 -printf '%n %p\0' | sort -z)
+}
+
+# rsync never breaks a hard link that the source has lost, so these files are copied again.
+remove_extra_links() {
+    linked "$old" >"$state/old-links"
+    linked "$new" >"$state/new-links"
+    comm -z -13 "$state/old-links" "$state/new-links" | cut -z -d ' ' -f 2- | (cd "$new" && xargs -0 -r rm --)
+}
+
+# Files may vanish while the workload runs.
+data=$({ du -s -B1 "$old" 2>/dev/null || true; } | cut -f 1)
+room=$(($(df -B1 --output=avail "$new" | tail -n 1) + $(du -s -B1 "$new" | cut -f 1)))
+[ "$data" -le "$room" ] || fail "the files need $((data >> 20)) MiB, and the new volume has $((room >> 20)) MiB; pass a larger --size"
+
+while [ ! -e "$state/final" ]; do
+    began=$SECONDS
+    # 23 and 24 are about single files. The final pass accepts neither.
+    update >/dev/null || [[ $? == 2[34] ]] || fail "the copy failed"
+    sync -f "$new"
+    touch "$state/ready"
+    # The workload has its disk for itself two thirds of the time.
+    next=$((SECONDS + 60 + 2 * (SECONDS - began)))
+    while [ ! -e "$state/final" ] && [ $SECONDS -lt $next ]; do sleep 0.2; done
+done
+
+update >"$state/stats" || fail "the final pass failed"
+remove_extra_links
+differences >"$state/differences" || fail "the comparison failed"
+if [ -s "$state/differences" ]; then
+    # A write through a memory map may leave the time of a file unchanged.
+    copy --checksum --no-whole-file --stats >>"$state/stats" || fail "the final pass failed"
+    differences >"$state/differences" || fail "the comparison failed"
+    [ ! -s "$state/differences" ] || fail "the copy differs: $(head -n 5 "$state/differences")"
+fi
+sync -f "$new"
+awk '/^Literal data:/ { copied += $3 } /^Total file size:/ { total = $4 } END { printf "%.0f %.0f", copied, total }' "$state/stats" >"$result"

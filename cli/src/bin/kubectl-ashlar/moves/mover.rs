@@ -1,0 +1,171 @@
+//! The temporary claim, and the pod that copies to it.
+
+use ashlar_platform::input::size;
+use serde_json::{Value, json};
+
+use super::json::{list, name, namespace, phase, text};
+
+const SCRIPT: &str = include_str!("copy.sh");
+const COMPONENT: &str = "app.kubernetes.io/component";
+const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
+/// The command that starts the final pass.
+pub const FINAL: [&str; 2] = ["touch", "/tmp/final"];
+
+fn metadata(claim: &Value, name: &str) -> Value {
+    let labels = json!({ MANAGED_BY: "kubectl-ashlar", COMPONENT: "mover" });
+    json!({ "namespace": namespace(claim), "name": name, "labels": labels })
+}
+
+/// Whether a pod or a claim belongs to a move.
+pub fn is_mover(object: &Value) -> bool {
+    let labels = &object["metadata"]["labels"];
+    labels[MANAGED_BY] == "kubectl-ashlar" && labels[COMPONENT] == "mover"
+}
+
+pub fn claim(old: &Value, name: &str, class: &str, size_bytes: u64) -> Value {
+    json!({
+        "apiVersion": "v1",
+        "kind": "PersistentVolumeClaim",
+        "metadata": metadata(old, name),
+        "spec": {
+            "storageClassName": class,
+            "accessModes": old["spec"]["accessModes"],
+            "resources": { "requests": { "storage": size::quantity(size_bytes) } },
+        },
+    })
+}
+
+/// It runs beside `user`, since most volumes can be mounted on one node only.
+pub fn pod(old: &Value, temporary: &str, image: &str, user: Option<&Value>) -> Value {
+    let resources = json!({
+        "requests": { "cpu": "10m", "memory": "32Mi" },
+        "limits": { "cpu": "1", "memory": "1Gi" },
+    });
+    let mut pod = json!({
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": metadata(old, temporary),
+        "spec": {
+            "restartPolicy": "Never",
+            "automountServiceAccountToken": false,
+            "terminationGracePeriodSeconds": 1,
+            "securityContext": { "runAsUser": 0, "runAsGroup": 0 },
+            "containers": [{
+                "name": "copy",
+                "image": image,
+                "imagePullPolicy": "IfNotPresent",
+                // Kubernetes expands $(NAME) in arguments, and turns $$ into $.
+                "command": ["bash", "-c", SCRIPT.replace('$', "$$")],
+                "readinessProbe": { "exec": { "command": ["test", "-e", "/tmp/ready"] }, "periodSeconds": 5, "timeoutSeconds": 60 },
+                "terminationMessagePolicy": "FallbackToLogsOnError",
+                "resources": resources,
+                "volumeMounts": [
+                    { "name": "old", "mountPath": "/old", "readOnly": true },
+                    { "name": "new", "mountPath": "/new" },
+                ],
+            }],
+            "volumes": [
+                { "name": "old", "persistentVolumeClaim": { "claimName": name(old) } },
+                { "name": "new", "persistentVolumeClaim": { "claimName": temporary } },
+            ],
+        },
+    });
+    // A service mesh's container would keep it running, and an autoscaler would end it.
+    pod["metadata"]["annotations"] = json!({
+        "sidecar.istio.io/inject": "false",
+        "linkerd.io/inject": "disabled",
+        "karpenter.sh/do-not-disrupt": "true",
+    });
+    // A local volume may be on a node that is reserved for its workload.
+    pod["spec"]["tolerations"] = json!([{ "operator": "Exists" }]);
+    if let Some(user) = user {
+        let node = json!({ "key": "metadata.name", "operator": "In", "values": [user["spec"]["nodeName"]] });
+        pod["spec"]["affinity"] = json!({ "nodeAffinity": {
+            "requiredDuringSchedulingIgnoredDuringExecution": { "nodeSelectorTerms": [{ "matchFields": [node] }] },
+        }});
+        // With another level, the runtime would relabel the files under the workload.
+        pod["spec"]["securityContext"]["seLinuxOptions"] =
+            user["spec"]["securityContext"]["seLinuxOptions"].clone();
+    }
+    pod
+}
+
+#[derive(PartialEq, Debug)]
+pub enum State {
+    /// With what Kubernetes says about it.
+    Starting(String),
+    FirstPass,
+    /// The first pass is complete.
+    Ready,
+    /// The volumes are equal. With a sentence about the final pass.
+    Equal(String),
+    /// The copy cannot succeed, for this reason.
+    Failed(String),
+    /// It was evicted or killed, and another may succeed.
+    Lost,
+}
+
+pub fn state(pod: &Value) -> State {
+    let status = &pod["status"];
+    let container = &status["containerStatuses"][0]["state"];
+    let (end, conditions) = (&container["terminated"], list(&status["conditions"]));
+    let message = text(&end["message"]).trim();
+    match (phase(pod), end["exitCode"].as_u64()) {
+        ("Succeeded", Some(0)) => {
+            let mut counts = message.split(' ').map(|n| n.parse().unwrap_or_default());
+            let mut next = || size::format(counts.next().unwrap_or_default());
+            State::Equal(format!("the final pass copied {} of {}", next(), next()))
+        }
+        ("Failed", _) if end["reason"] == "OOMKilled" => {
+            State::Failed("the mover ran out of memory".to_owned())
+        }
+        ("Failed", Some(1..=128)) => State::Failed(message.to_owned()),
+        ("Succeeded" | "Failed", _) => State::Lost,
+        ("Running", _) => {
+            let is_ready = |c: &Value| c["type"] == "Ready" && c["status"] == "True";
+            match conditions.iter().any(is_ready) {
+                true => State::Ready,
+                false => State::FirstPass,
+            }
+        }
+        _ => {
+            let unscheduled = conditions.iter().filter(|c| c["type"] == "PodScheduled");
+            let mut messages = unscheduled.chain([&container["waiting"]]);
+            let message = messages.find_map(|entry| entry["message"].as_str());
+            State::Starting(message.unwrap_or_default().to_owned())
+        }
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    /// Runs the script, and changes the old files between its passes in ways that rsync overlooks.
+    #[test]
+    fn the_copy_is_equal_even_after_changes_that_keep_sizes_and_times() {
+        let test = r#"mkdir old new new/lost+found state; cd old
+            echo first >mapped; echo same >linked; ln linked split; echo old >gone; head -c 4M /dev/urandom >table
+            OLD=$PWD NEW=../new STATE=$PWD/../state RESULT=../result bash -c "$0" & mover=$!
+            until test -e ../state/ready; do kill -0 $mover; sleep 0.05; done
+            touch -r mapped ../time; echo later | dd of=mapped conv=notrunc status=none; touch -r ../time mapped
+            cp -p split copy; mv copy split; rm gone
+            dd if=/dev/urandom of=table bs=4k seek=100 count=10 conv=notrunc status=none
+            touch ../state/final; wait $mover
+            cd ..; diff -r old new; test $(stat -c %h new/split) = 1; cat result"#;
+        let directory = tempfile::tempdir().unwrap();
+        let mut shell = Command::new("bash");
+        let output = shell
+            .args(["-ec", test, SCRIPT])
+            .current_dir(&directory)
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+        let counts = String::from_utf8(output.stdout).unwrap();
+        let copied: u64 = counts.split(' ').next().unwrap().parse().unwrap();
+        assert!((40 << 10..50 << 10).contains(&copied), "{counts}");
+    }
+}
