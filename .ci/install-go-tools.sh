@@ -122,6 +122,11 @@ case $wanted in
 *" kubernetes "*)
     kubernetes || failed kubernetes "a module of it"
     (cd tests/go/csi-addons && go build "$quick" -o "$directory/kubernetes/bin/" tool) || failed csi-addons "a module of it"
+    # Each has a directory of its own, because two of the programs are called manager.
+    for module in cloudnative-pg flux; do
+        (cd tests/go/$module && CGO_ENABLED=0 go build "$quick" -o "$directory/kubernetes/$module/" tool) ||
+            failed $module "a module of it"
+    done
     ;;
 esac
 

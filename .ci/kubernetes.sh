@@ -95,18 +95,27 @@ print(value)' $chart/values.yaml "$@"
     upstream=registry.k8s.io/e2e-test-images
     set -- "$@" "localhost/toolbox:1,$upstream/busybox:1.37.0-1,$upstream/glibc-dns-testing:2.0.0,$upstream/nginx:1.15-4=$toolbox" \
         "$upstream/agnhost:2.63.0,registry.k8s.io/pause:3.10.2=$tools/bin/agnhost"
-    # The tutorial's database.
+    # The database of the tutorial and of CloudNativePG, which runs it as user 26.
     postgres=$tools/postgres
     rm -rf "$postgres"
-    mkdir -p "$postgres/usr/local/bin"
-    for program in initdb postgres psql pg_isready; do
-        ln -s /usr/lib/postgresql/15/bin/$program "$postgres/usr/local/bin"
-        ldd /usr/lib/postgresql/15/bin/$program | sed -n 's|.*=> \(/usr\)\{0,1\}\(/[^ ]*\) .*|/usr\2|p'
+    mkdir -p "$postgres/usr/local/bin" "$postgres/etc"
+    for program in /usr/lib/postgresql/15/bin/*; do
+        ln -s "$program" "$postgres/usr/local/bin"
+        ldd "$program" | sed -n 's|.*=> \(/usr\)\{0,1\}\(/[^ ]*\) .*|/usr\2|p'
     done | sort -u | xargs cp -L --parents -t "$postgres"
     tar -C / --exclude=bitcode --exclude=man -cf - usr/lib/postgresql/15 usr/share/postgresql/15 usr/share/zoneinfo/Etc |
         tar -C "$postgres" -xf -
+    printf '%s::/:/bin/sh\n' root:x:0:0 postgres:x:26:26 nobody:x:65534:65534 >"$postgres/etc/passwd"
     cp tests/kubernetes/cluster/postgres.sh "$postgres/entrypoint"
     set -- "$@" "docker.io/library/postgres:15=$postgres"
+    # Its operator looks for the instance manager of each architecture there.
+    operator=$tools/cloudnative-pg-image
+    rm -rf "$operator"
+    mkdir -p "$operator/operator"
+    cp "$tools/cloudnative-pg/manager" "$operator/operator/manager_$(dpkg --print-architecture)"
+    ln -s "operator/manager_$(dpkg --print-architecture)" "$operator/manager"
+    cnpg=$(cd tests/go/cloudnative-pg && go list -m -f '{{.Version}}' github.com/cloudnative-pg/cloudnative-pg)
+    set -- "$@" "ghcr.io/cloudnative-pg/cloudnative-pg:${cnpg#v}=$operator"
     python3 .ci/kubernetes_images.py "$tools/images/base.tar" "$tools/images/others.tar" "$@"
     rm "$tools/images/base.tar"
 
@@ -141,5 +150,11 @@ print(value)' $chart/values.yaml "$@"
         echo ---
         cat "$controller/rbac.yaml"
     } >"$tools/csi-addons.yaml"
+    # An unoptimized operator is too slow for its limits.
+    sed -e 's/imagePullPolicy: Always/imagePullPolicy: IfNotPresent/' -e 's/ cpu: 100m$/ cpu: 300m/' \
+        "$(module github.com/cloudnative-pg/cloudnative-pg@"$cnpg")/releases/cnpg-${cnpg#v}.yaml" >"$tools/cloudnative-pg.yaml"
+    for controller in helm source; do
+        cat "$(cd tests/go/flux && go list -m -f '{{.Dir}}' github.com/fluxcd/$controller-controller)"/config/crd/bases/*.yaml
+    done >"$tools/flux.yaml"
 } >&2
 echo "$tools"

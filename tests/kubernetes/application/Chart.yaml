@@ -1,4 +1,4 @@
+# The workload of the scenario move-claim: five claims of a Deployment, and five of a StatefulSet.
 apiVersion: v2
 name: application
-description: The workloads of the scenario cluster-restore, for the namespaces shop and blog
 version: 1.0.0

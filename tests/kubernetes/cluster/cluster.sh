@@ -46,7 +46,7 @@ run() {
 run etcd etcd --data-dir=etcd --listen-client-urls=http://127.0.0.1:2379 --advertise-client-urls=http://127.0.0.1:2379 --unsafe-no-fsync
 run kube-apiserver kube-apiserver --etcd-servers=http://127.0.0.1:2379 --advertise-address=$own --secure-port=443 --cert-dir=tls \
     --token-auth-file=tokens --authorization-mode=RBAC --allow-privileged --service-cluster-ip-range=10.96.0.0/16 \
-    --kubelet-preferred-address-types=InternalIP --service-account-issuer=https://kubernetes.default.svc \
+    --enable-aggregator-routing --kubelet-preferred-address-types=InternalIP --service-account-issuer=https://kubernetes.default.svc \
     --service-account-signing-key-file=accounts.key --service-account-key-file=accounts.key
 cat >admin.conf <<END
 apiVersion: v1

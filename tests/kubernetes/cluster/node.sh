@@ -4,6 +4,7 @@
 # LABEL in the environment is a label that it registers with.
 # DIRECTORY/node-NUMBER becomes its /var. If /var/boot-systemd exists, a worker boots once under systemd.
 # If DIRECTORY/plain-nodes exists, a control node has no taint, and a file system for a disk file.
+# If DIRECTORY/container-nodes exists, it also has the /dev and /sys of a kind node.
 # A control node runs in namespaces, a worker on user-mode Linux.
 set -eu
 tools=$1
@@ -47,6 +48,7 @@ rm -f usr/bin/sudo usr/bin/systemctl
 if [ -e var/boot-systemd ]; then cp /usr/bin/systemctl usr/bin; else cp "$here/systemctl.sh" usr/bin/systemctl; fi
 cp "$here/systemd.sh" etc
 [ ! -e "$directory/plain-nodes" ] || cp "$here/state-disk.sh" etc
+[ ! -e "$directory/container-nodes" ] || cp "$here/as-container.sh" etc
 echo "hosts: files dns" >etc/nsswitch.conf
 printf '127.0.0.1 localhost\n10.77.0.10%s %s\n' "$number" "$name" >etc/hosts
 echo "nameserver 10.77.0.1" >etc/resolv.conf
@@ -115,6 +117,7 @@ END
     else
         echo "registerWithTaints: [{ key: test.ashlar.io/kind, value: control, effect: NoSchedule }]" >>/etc/kubelet.yaml
     fi
+    [ ! -e /etc/as-container.sh ] || sh /etc/as-container.sh
     proxy_mode=nftables
 }
 

@@ -70,7 +70,7 @@ impl<'a> Release<'a> {
         self.deploy("install", &current_chart(), values, settings);
     }
 
-    fn create_namespace(&self) {
+    pub fn create_namespace(&self) {
         self.system.run(&format!("create namespace {NAMESPACE}"));
         let level = "pod-security.kubernetes.io/enforce=privileged";
         self.system
@@ -176,7 +176,7 @@ impl<'a> Release<'a> {
     }
 }
 
-fn current_chart() -> PathBuf {
+pub fn current_chart() -> PathBuf {
     Path::new(SOURCE).join("../../charts/ashlar")
 }
 

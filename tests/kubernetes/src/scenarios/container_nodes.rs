@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::default_install::{NODES, REGISTRY, admit};
-use crate::cluster::{DISKLESS_WORKER, Node, STORAGE_WORKER};
+use crate::cluster::{Cluster, DISKLESS_WORKER, Node, STORAGE_WORKER};
 use crate::kubectl::{Kubectl, list, name, text};
 use crate::process::wait_until;
 use crate::release::Release;
@@ -14,12 +14,47 @@ use crate::workload::{ALL_READY, claim, pinned, pod};
 const WRITE: &str = "cd /data; head -c 999999 /dev/urandom >file; sha256sum file >sum; sync -f .";
 const VERIFY: &str = "cd /data; dd if=file iflag=nocache count=0; sha256sum -c sum";
 
-pub fn run(release: &Release<'_>) {
-    let (cluster, kubectl) = (release.cluster, release.cluster.kubectl());
+/// A file beside the first node's disk file, as another driver's volumes would be.
+pub(super) const BALLAST: &str = "/var/lib/ashlar/daemon/ballast";
+
+fn remove_workers(cluster: &Cluster) {
     for worker in [STORAGE_WORKER, DISKLESS_WORKER] {
         cluster.power_off(worker);
-        kubectl.finish(&format!("delete node {worker}"));
+        cluster.kubectl().finish(&format!("delete node {worker}"));
     }
+}
+
+/// Makes the control nodes like kind's, also after a reboot. Returns whether they were not yet.
+pub(super) fn prepare_pool(cluster: &Cluster) -> bool {
+    if std::fs::File::create_new(cluster.path("container-nodes")).is_err() {
+        return false;
+    }
+    std::fs::File::create(cluster.path("plain-nodes")).unwrap();
+    remove_workers(cluster);
+    for node in NODES {
+        cluster.on(node, include_str!("../../cluster/state-disk.sh"));
+        cluster.on(node, include_str!("../../cluster/as-container.sh"));
+        (cluster.kubectl()).run(&format!("taint node {node} test.ashlar.io/kind-"));
+    }
+    true
+}
+
+/// Installs the chart without values on such nodes.
+pub(super) fn install_on_pool(cluster: &Cluster) -> Release<'_> {
+    let release = Release::new(cluster);
+    if prepare_pool(cluster) {
+        cluster.on(NODES[0], &format!("fallocate --length 3G {BALLAST}"));
+        release.install_with(REGISTRY, &[]);
+        for node in NODES {
+            release.wait_condition(node, "Serving", "Serving");
+        }
+    }
+    release
+}
+
+pub fn run(release: &Release<'_>) {
+    let (cluster, kubectl) = (release.cluster, release.cluster.kubectl());
+    remove_workers(cluster);
     for node in NODES {
         cluster.on(node, include_str!("../../cluster/as-container.sh"));
         admit(cluster, node);

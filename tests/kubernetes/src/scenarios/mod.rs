@@ -3,12 +3,14 @@
 //! Times are printed, never asserted.
 
 mod backups;
+mod cloudnative_pg;
 mod cluster_restore;
 mod container_nodes;
 mod dashboard;
 mod default_install;
 mod drain_guard;
 mod features;
+mod gitops;
 mod manifest;
 mod many_nodes;
 mod mirroring;
@@ -50,7 +52,6 @@ pub enum Scenario {
     Policies,
     Features,
     Snapshots,
-    MoveClaim,
     Backups,
     Dashboard,
     NfsRepository,
@@ -65,6 +66,9 @@ pub enum Scenario {
     ControlPlaneOutage,
     DefaultNodes,
     DrainAll,
+    MoveClaim,
+    CloudnativePg,
+    Gitops,
     DefaultInstall,
     ContainerNodes,
     Tutorial,
@@ -82,6 +86,8 @@ enum Setup {
     NodePool,
     /// Likewise, with default values and disk files.
     DefaultPool,
+    /// Likewise, on nodes like kind's, which also mount volumes. There are no workers.
+    ContainerPool,
     /// A cluster of its own, without Ashlar.
     NoRelease,
 }
@@ -98,7 +104,9 @@ impl Scenario {
             | Self::ControlPlaneOutage
             | Self::DefaultNodes
             | Self::DrainAll => Setup::DefaultPool,
-            Self::DefaultInstall
+            Self::MoveClaim | Self::CloudnativePg => Setup::ContainerPool,
+            Self::Gitops
+            | Self::DefaultInstall
             | Self::ContainerNodes
             | Self::Tutorial
             | Self::Manifest
@@ -121,6 +129,8 @@ impl Scenario {
             Self::Features => features::run(release),
             Self::Snapshots => snapshots::run(release),
             Self::MoveClaim => move_claim::run(release),
+            Self::CloudnativePg => cloudnative_pg::run(release),
+            Self::Gitops => gitops::run(release),
             Self::Backups => backups::run(release),
             Self::Dashboard => dashboard::run(release),
             Self::NfsRepository => nfs_repository::run(release),
@@ -165,6 +175,7 @@ impl Setup {
                 Release::install(cluster, &[1, 2, 3].map(Node), &settings)
             }
             Self::DefaultPool => default_install::install_on_pool(cluster),
+            Self::ContainerPool => container_nodes::install_on_pool(cluster),
             Self::NoRelease => Release::new(cluster),
         }
     }
