@@ -14,6 +14,8 @@ pub enum Condition {
     StillListed,
     /// No other primary has served between that read and its grant.
     UnusedSinceLookup,
+    /// Another attempt does not trust a listing that an unchecked request has made.
+    NotesListings,
     /// It refuses other clients while it is replaying.
     RefusesOthers,
     /// It gives up the device if it stops being the primary meanwhile.
@@ -26,9 +28,10 @@ pub enum Condition {
 
 impl Condition {
     /// All of them.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::StillListed,
         Self::UnusedSinceLookup,
+        Self::NotesListings,
         Self::RefusesOthers,
         Self::StaysPrimary,
         Self::AwaitsCompletion,
@@ -53,6 +56,8 @@ enum A {
     Crashed,
     /// The next process has read the list.
     LookedUp,
+    /// Its request has listed it again.
+    Listed,
     /// It ended in order, with every request that it knew answered.
     Ended,
     GaveUp,
@@ -81,12 +86,16 @@ struct State {
     /// B is the primary, or the primary has accepted its connection.
     is_b_served: bool,
     has_b_served_since_lookup: bool,
+    /// A's listing is neither of the two that it noted.
+    is_listing_unnoted: bool,
 }
 
 type Step = (&'static str, bool, fn(&mut State));
 
-fn steps_of_a(s: State, has: impl Fn(Condition) -> bool) -> [Step; 9] {
+fn steps_of_a(s: State, has: impl Fn(Condition) -> bool) -> [Step; 10] {
     let is_up = matches!(s.a, A::Serving | A::Replaying);
+    let is_opening = matches!(s.a, A::LookedUp | A::Listed);
+    let is_noted = !s.is_listing_unnoted || !has(Condition::NotesListings);
     let is_alone = !s.is_b_listed && (!s.is_a_expelled || !has(Condition::StillListed));
     let is_unused = !s.has_b_served_since_lookup || !has(Condition::UnusedSinceLookup);
     let may_end = s.a == A::Serving || (is_up && !has(Condition::EndsAsByCrash));
@@ -107,7 +116,7 @@ fn steps_of_a(s: State, has: impl Fn(Condition) -> bool) -> [Step; 9] {
         ("A responds", s.write == Write::Executed, |s| {
             s.write = Write::Completed
         }),
-        ("A crashes", is_up || s.a == A::LookedUp, |s| {
+        ("A crashes, or tries again", is_up || is_opening, |s| {
             (s.a, s.is_b_served) = (A::Crashed, s.is_b_primary && s.write != Write::Executed);
             if s.write == Write::Executed {
                 s.write = Write::Queued;
@@ -115,21 +124,23 @@ fn steps_of_a(s: State, has: impl Fn(Condition) -> bool) -> [Step; 9] {
         }),
         (
             "A finds that it is alone",
-            s.a == A::Crashed && is_alone,
+            s.a == A::Crashed && is_alone && is_noted,
             |s| {
                 (s.a, s.has_b_served_since_lookup) = (A::LookedUp, false);
             },
         ),
+        ("A is listed again", s.a == A::LookedUp, |s| {
+            (s.a, s.is_a_expelled) = (A::Listed, false);
+            s.is_listing_unnoted = s.has_b_served_since_lookup;
+        }),
         (
             "A becomes the primary",
-            s.a == A::LookedUp && is_unused && !s.is_b_primary,
-            |s| {
-                (s.a, s.is_a_expelled, s.is_b_served) = (A::Replaying, false, false);
-            },
+            s.a == A::Listed && is_unused && !s.is_b_primary,
+            |s| (s.a, s.is_listing_unnoted, s.is_b_served) = (A::Replaying, false, false),
         ),
         (
             "A gives up the device",
-            matches!(s.a, A::Crashed | A::LookedUp),
+            s.a == A::Crashed || is_opening,
             |s| s.a = A::GaveUp,
         ),
         (

@@ -21,6 +21,7 @@ const VERSION: u32 = 1;
 const FILE_MODE: u32 = 0o666;
 const SUFFIX: &str = "json";
 const LOST_SUFFIX: &str = "lost";
+const LISTINGS_SUFFIX: &str = "listings";
 
 /// How a volume became a device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -133,6 +134,28 @@ impl Records {
         DataLossMarker::new(self.path(volume).with_extension(LOST_SUFFIX))
     }
 
+    /// The only listings under which a replay may begin, if an earlier attempt has noted some (W14).
+    /// Like the device, the note does not need to outlive the kernel.
+    pub(super) fn noted_listings(&self, volume: VolumeId) -> io::Result<Option<Vec<u64>>> {
+        match fs::read(self.path(volume).with_extension(LISTINGS_SUFFIX)) {
+            Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes).unwrap_or_default())),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Replaces that note, or removes it.
+    pub(super) fn note_listings(&self, volume: VolumeId, all: Option<&[u64]>) -> io::Result<()> {
+        let path = self.path(volume).with_extension(LISTINGS_SUFFIX);
+        match all {
+            Some(all) => ashlar_platform::fs::replace(&path, &serde_json::to_vec(all)?, FILE_MODE),
+            None => match fs::remove_file(path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                result => result,
+            },
+        }
+    }
+
     /// Makes a record durable, in place of the volume's former one.
     ///
     /// # Errors
@@ -151,7 +174,10 @@ impl Records {
         self.loss_note(volume).remove()?;
         match fs::remove_file(self.path(volume)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => fs::File::open(&self.dir)?.sync_all(),
+            _ => {
+                self.note_listings(volume, None)?;
+                fs::File::open(&self.dir)?.sync_all()
+            }
         }
     }
 

@@ -7,10 +7,12 @@
 //!   recovered only if this client is the volume's only one (W14).
 //! - A clean shutdown does not need the metadata cluster.
 
-use ashlar_proto::ids::{ClientId, Epoch};
+use std::io;
+
+use ashlar_proto::ids::{ClientId, Epoch, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
 
-use super::record::Record;
+use super::record::{Record, Records};
 use super::reopen_check::Verdict;
 use super::table::{Attachment, Attachments};
 use crate::client::HostedVolume;
@@ -73,13 +75,30 @@ impl Attachments {
             closed_epoch: None,
             ..record.clone()
         };
-        self.shared
-            .records
-            .save(&record)
+        let records = &self.shared.records;
+        let saved = records.save(&record);
+        saved
+            .and_then(|()| records.note_listings(record.volume_id, None))
             .map_err(NodeError::Record)?;
         self.shared.change(record.volume_id, |a| a.record = record);
         Ok(())
     }
+}
+
+/// Whether the only client of `found` has been listed since its crash. If so, notes that listing, and
+/// the one that its open gets if nothing else happens first (W14).
+pub(super) fn note_listings(
+    records: &Records,
+    id: VolumeId,
+    found: &pb::Volume,
+) -> io::Result<bool> {
+    let mut sharers = found.sharing.iter().flat_map(|sharing| &sharing.sharers);
+    let since = sharers.next().map_or(0, |only| only.since);
+    if (records.noted_listings(id)?).is_some_and(|noted| !noted.contains(&since)) {
+        return Ok(false);
+    }
+    records.note_listings(id, Some(&[since, found.revision + 1]))?;
+    Ok(true)
 }
 
 /// Whether a volume is published to the node of this name.
@@ -141,6 +160,34 @@ mod tests {
     }
 
     const OWN: ClientId = ClientId([1; 16]);
+
+    #[test]
+    fn another_attempt_distrusts_a_listing_that_may_follow_an_expulsion() {
+        let dir = tempfile::tempdir().unwrap();
+        let (records, id) = (Records::open(dir.path()).unwrap(), VolumeId([1; 16]));
+        let may_replay = |since, revision| {
+            let sharers = vec![pb::Sharer {
+                since,
+                ..Default::default()
+            }];
+            let sharing = Some(pb::Sharing {
+                sharers,
+                ..Default::default()
+            });
+            let found = pb::Volume {
+                revision,
+                sharing,
+                ..Default::default()
+            };
+            note_listings(&records, id, &found).unwrap()
+        };
+        assert!(may_replay(3, 7));
+        assert!(may_replay(3, 8), "its request did not arrive");
+        assert!(may_replay(9, 12), "its request came next");
+        assert!(!may_replay(15, 15), "others came first");
+        records.remove(id).unwrap();
+        assert!(may_replay(15, 15), "a new device");
+    }
 
     #[tokio::test]
     async fn after_a_crash_only_the_sole_client_keeps_its_device() {

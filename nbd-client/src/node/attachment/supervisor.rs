@@ -18,7 +18,7 @@ use super::open::{close_or_abandon, serve_or_abandon};
 use super::record::{Kind, Record};
 use super::reopen_check::{Verdict, names_own_grant, stayed_listed, stayed_unused, verdict};
 use super::resize::fit_size;
-use super::shared::shared_verdict;
+use super::shared::{note_listings, shared_verdict};
 use super::table::{Attachment, Attachments, State, VolumeName, observe};
 use crate::client::{Ended, HostedVolume, OpenSpec, PassedSocket, Phase, UblkEvent};
 use crate::engine::Replay;
@@ -45,6 +45,7 @@ const TAKE_DOWN_PAUSE: Duration = Duration::from_secs(5);
 /// fails meanwhile, so that an update that serves nothing does not go on to the next node.
 pub(in crate::node) const NOT_SERVED_YET: &str =
     "served by the process before, and not yet by this one";
+const USED_MEANWHILE: &str = "another client may have used it during the restart";
 
 /// Offers the kernel a socket: [`device::replace_socket`].
 type Offer = fn(u32, &str) -> Result<Option<OwnedFd>, DeviceError>;
@@ -197,7 +198,14 @@ impl Attachments {
             ..self.device_spec(&found, client, &present.record)
         };
         let is_orderly_shared = present.record.shared && present.record.closed_epoch.is_some();
-        let replay = match present.record.shared && !is_orderly_shared {
+        let (records, replays) = (
+            &self.shared.records,
+            present.record.shared && !is_orderly_shared,
+        );
+        if replays && !note_listings(records, volume, &found).map_err(NodeError::Record)? {
+            return Ok(Err(USED_MEANWHILE.into()));
+        }
+        let replay = match replays {
             true => Replay::start(),
             false => Replay::default(),
         };
@@ -205,13 +213,6 @@ impl Attachments {
         self.shared
             .change(volume, |a| a.hosted = Some(hosted.clone()));
         let status = serve_or_abandon(&hosted, REOPEN_TIMEOUT).await?;
-        if present.record.shared
-            && let Err(error) = self.serves_again(&present.record)
-        {
-            hosted.abandon().await;
-            hosted.ended().await;
-            return Err(error);
-        }
         // Another client may have opened the volume between the lookup and the grant.
         let (took, read_only) = (status.granted_at.since(looked), present.record.read_only);
         let came = names_own_grant(&found, &present.record)
@@ -220,9 +221,14 @@ impl Attachments {
         if !is_orderly_shared && !came {
             // Held, and not served, it would be neither rebuilt nor attached elsewhere.
             close_or_abandon(&hosted).await;
-            return Ok(Err(
-                "another client may have used it during the restart".into()
-            ));
+            return Ok(Err(USED_MEANWHILE.into()));
+        }
+        if present.record.shared
+            && let Err(error) = self.serves_again(&present.record)
+        {
+            hosted.abandon().await;
+            hosted.ended().await;
+            return Err(error);
         }
         Ok(Ok(hosted))
     }
