@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use ashlar_tests::e2e::uml::{Kernel, Network};
-use ashlar_tests::e2e::{AttachNode, Cluster, have, wait_until};
+use ashlar_tests::e2e::{AttachNode, Cluster, have, run_ok, wait_until};
 
 const LIMIT: Duration = Duration::from_secs(120);
 const SHARE_IP: [&str; 2] = ["--share-ip 10.77.0.11", "--share-ip 10.77.0.12"];
@@ -29,6 +29,7 @@ fn a_guests_disk_survives_its_client_and_stays_the_guests() {
     });
     only_the_sole_client_survives_a_crash(&cluster, &mut first, &mut second);
     the_host_activates_nothing(&cluster, &mut second);
+    a_kernel_before_5_14_is_refused(&mut second);
 }
 
 fn crash(node: &mut AttachNode) {
@@ -81,6 +82,13 @@ fn the_host_activates_nothing(cluster: &Cluster, node: &mut AttachNode) {
         .unwrap()
         .to_owned();
     node.ok("udevadm trigger --subsystem-match=block; udevadm settle; ! dmsetup ls | grep guest");
+    // As kubelet does, here with a physical volume that has no partition around it.
+    let properties = node.ok(&format!(
+        "set -e; at=/tmp/kubernetes.io/csi/volumeDevices/disk; mkdir -p ${{at%/*}}; touch $at; mount --bind {device} $at
+         loop=$(losetup --find --show --offset 1M $at); udevadm trigger --settle $loop
+         udevadm info $loop; losetup -d $loop; udevadm settle; umount $at"
+    ));
+    assert!(properties.contains("ID_FS_TYPE=guest"), "{properties}");
     // An administrator activates it by hand, and uses it.
     node.ok(&format!(
         "set -e; test -e {device}p1 || partx --add {device}; DM_DISABLE_UDEV=1 vgchange -ay guest
@@ -93,4 +101,16 @@ fn the_host_activates_nothing(cluster: &Cluster, node: &mut AttachNode) {
     node.ok(&format!(
         "! dmsetup ls | grep guest && test ! -e {device}p1"
     ));
+}
+
+fn a_kernel_before_5_14_is_refused(node: &mut AttachNode) {
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/uml/no-backend.c");
+    let library = node.share("old.so").display().to_string();
+    run_ok("cc", &["-shared", "-fPIC", "-o", &library, source]);
+    let (status, output) = node.run(
+        "echo 5.10.0 >/tmp/release; mount --bind /tmp/release /proc/sys/kernel/osrelease
+         LD_PRELOAD=/share/old.so /share/nbd-client check",
+    );
+    assert!(status != 0 && output.contains("Linux 5.14"), "{output}");
+    node.ok("while ls /sys/block/nbd*/pid; do sleep 0.1; done");
 }
