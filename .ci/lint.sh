@@ -10,8 +10,8 @@ PATH=$(realpath "$target/dev-tools/bin"):$(realpath "$target/dev-tools/node/node
 
 cargo fmt --all --check
 # node-init.sh predates the check.
-find .ci packaging tests -name '*.sh' ! -name node-init.sh -exec shellcheck --external-sources {} +
-shellcheck .ci/run packaging/debian/*
+find .ci cli packaging tests -name '*.sh' ! -name node-init.sh -exec shellcheck --external-sources {} +
+shellcheck .ci/run packaging/debian/* tests/kubernetes/application/killing-kubectl/kubectl
 ruff check --no-cache --config .config/ruff.toml .ci packaging tests
 # The same files, except tests, which need no annotations.
 ruff check --show-files --config .config/ruff.toml .ci packaging | grep -v '/chart_[^/]*$' |

@@ -141,10 +141,10 @@ impl<'a> Cluster<'a> {
     }
 
     /// Starts the deletion of a pod or a claim, unless it has changed since it was read.
-    pub fn delete(&self, read: &Value) -> Result<()> {
+    pub fn delete(&self, read: &Value, grace_seconds: Option<u32>) -> Result<()> {
         let (kind, [namespace, name]) = (resource(read), place(read));
         let path = format!("/api/v1/namespaces/{namespace}/{kind}/{name}");
-        let options = json!({ "preconditions": {
+        let options = json!({ "gracePeriodSeconds": grace_seconds, "preconditions": {
             "uid": read["metadata"]["uid"],
             "resourceVersion": read["metadata"]["resourceVersion"],
         }});

@@ -282,7 +282,7 @@ fn a_move_that_fails_leaves_the_claim(app: &Application<'_>, metadata: &BTreeMap
         "{error}"
     );
     assert_eq!(command("--to ashlar-single --timeout 10s").0, Some(5));
-    assert_eq!(command("--undo").0, Some(0));
+    assert_eq!(command("--cancel").0, Some(0));
     app.check("ashlar", 3, metadata);
     let claim = kubectl.get("pvc/web-0");
     assert_eq!(

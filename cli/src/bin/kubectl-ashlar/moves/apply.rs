@@ -14,7 +14,7 @@ use super::Options;
 use super::json::{annotation, name, namespace, text};
 use super::mover::{self, State};
 use super::plan::{Item, Plan};
-use super::record::{Outcome, PREVIOUS, RECORD, Record, Settings};
+use super::record::{Outcome, RECORD, Record, Settings};
 use super::step::{Move, Rules, Step};
 use super::view::View;
 use crate::cluster::Cluster;
@@ -57,7 +57,7 @@ pub fn run(cluster: &Cluster<'_>, options: &Options, plan: &Plan) -> Result<()> 
     let began = Instant::now();
     while !running.is_empty() {
         if began.elapsed().as_secs() >= options.timeout {
-            let hint = "run the same command to continue, or --undo to cancel";
+            let hint = "run the same command to continue, or pass --cancel";
             let message = format!("{} moves are unfinished; {hint}", running.len());
             return Err(CliError::unavailable(message));
         }
@@ -76,7 +76,7 @@ pub fn run(cluster: &Cluster<'_>, options: &Options, plan: &Plan) -> Result<()> 
     }
 }
 
-/// Stores the record, if the volume is still as the plan showed it. Only the last move can be undone.
+/// Stores the record, if the volume is still as the plan showed it.
 fn begin(cluster: &Cluster<'_>, item: &Item) -> Result<()> {
     if item.is_resumed {
         return Ok(());
@@ -84,7 +84,6 @@ fn begin(cluster: &Cluster<'_>, item: &Item) -> Result<()> {
     let mut patch = Settings::of(&item.old).hold();
     let annotations = &mut patch["metadata"]["annotations"];
     annotations[RECORD] = json!(json!(item.record).to_string());
-    annotations[PREVIOUS] = Value::Null;
     annotations[KEPT_ANNOTATION] = Value::Null;
     cluster.patch(&item.old, patch)
 }
@@ -106,8 +105,18 @@ fn round(
             None => ended.push((key.clone(), verdict(options, view, item, progress))),
         }
     }
-    let copying = Vec::from_iter(moves.values().filter(|m| m.is_copying()));
-    let mut movers = copying.iter().filter(|m| m.mover().is_some()).count();
+    let copying = moves.values().filter(|m| m.is_copying());
+    let mut movers = copying.filter(|m| m.mover().is_some()).count();
+    let rules = Rules {
+        image: &plan.image,
+        may_start_mover: false,
+        may_fence: !moves.values().any(Move::is_unprepared),
+        restarts: options.restart,
+        cancels: options.cancel,
+    };
+    // All fences come first, or a pod would start again between the swaps of its claims.
+    let is_fence = |step: &Step<'_>| matches!(step, Step::Fence(_));
+    let is_fencing = moves.values().any(|m| is_fence(&m.next(rules)));
     let mut has_changed = false;
     for (key, (_, progress)) in &mut *running {
         let Some(current) = moves.get(key) else {
@@ -115,12 +124,12 @@ fn round(
         };
         progress.outcome.clone_from(&current.record.outcome);
         let step = current.next(Rules {
-            image: &plan.image,
             may_start_mover: movers < COPIES_MAX,
-            may_fence: copying.is_empty(),
-            restarts: options.restart,
-            cancels: options.undo,
+            ..rules
         });
+        if is_fencing && !is_fence(&step) {
+            continue;
+        }
         if let (None, Some(State::Equal(counts))) =
             (&progress.outcome, current.mover().map(mover::state))
         {
@@ -132,7 +141,8 @@ fn round(
                 cluster.send(&["create"], &[object])
             }
             Step::Patch(object, patch) => cluster.patch(object, patch),
-            Step::Delete(object) => cluster.delete(object),
+            Step::Delete(object) | Step::Fence(object) => cluster.delete(object, None),
+            Step::Kill(pod) => cluster.delete(pod, Some(0)),
             Step::Finalize(_) if progress.is_finalized => continue,
             Step::Finalize(pod) => {
                 progress.say(key, "copies the rest, and compares")?;
@@ -186,7 +196,7 @@ fn verdict(
     match &progress.outcome {
         _ if is_kept => Ok(format!("moved to {bound}; {old} is kept")),
         _ if bound != old => Err(format!("{old} was changed or deleted meanwhile")),
-        _ if options.undo && item.record.temporary().is_some() => Ok(format!("stays on {old}")),
+        _ if options.cancel => Ok(format!("stays on {old}")),
         Some(Outcome::Old(why)) => Err(format!("stays on {old}, because {why}")),
         _ => Err(format!("stays on {old}, because the move was cancelled")),
     }

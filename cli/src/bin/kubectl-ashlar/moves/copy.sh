@@ -43,17 +43,34 @@ data=$({ du -s -B1 "$old" 2>/dev/null || true; } | cut -f 1)
 room=$(($(df -B1 --output=avail "$new" | tail -n 1) + $(du -s -B1 "$new" | cut -f 1)))
 [ "$data" -le "$room" ] || fail "the files need $((data >> 20)) MiB, and the new volume has $((room >> 20)) MiB; pass a larger --size"
 
-while [ ! -e "$state/final" ]; do
-    began=$SECONDS
+# A pass while the workload runs. The final pass does not wait for it.
+live_pass() {
+    # Job control gives rsync's processes a group.
+    set -m
+    update >/dev/null &
+    set +m
+    local pass=$!
+    while kill -0 $pass 2>/dev/null && [ ! -e "$state/final" ]; do sleep 0.2; done
+    if [ -e "$state/final" ]; then
+        while kill -KILL -- -$pass 2>/dev/null; do sleep 0.1; done
+        return 0
+    fi
     # 23 and 24 are about single files. The final pass accepts neither.
-    update >/dev/null || [[ $? == 2[34] ]] || fail "the copy failed"
+    wait $pass || [[ $? == 2[34] ]] || fail "the copy failed"
     sync -f "$new"
     touch "$state/ready"
+}
+
+while [ ! -e "$state/final" ]; do
+    began=$SECONDS
+    live_pass
     # The workload has its disk for itself two thirds of the time.
     next=$((SECONDS + 60 + 2 * (SECONDS - began)))
     while [ ! -e "$state/final" ] && [ $SECONDS -lt $next ]; do sleep 0.2; done
 done
 
+# An NFS client may have cached sizes and times from before another node's last writes.
+find "$old" -exec stat --cached=never --format='%s %Y' {} + >/dev/null || fail "the final pass failed"
 update >"$state/stats" || fail "the final pass failed"
 remove_extra_links
 differences >"$state/differences" || fail "the comparison failed"

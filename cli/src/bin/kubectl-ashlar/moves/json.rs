@@ -14,9 +14,25 @@ pub fn list(value: &Value) -> &[Value] {
 }
 
 /// The bytes of a quantity, or 0.
-pub fn bytes(value: &Value) -> u64 {
+fn bytes(value: &Value) -> u64 {
     let size = Convention::Kubernetes.size(text(value));
     size.map_or(0, |size| size.bytes)
+}
+
+/// Of a PersistentVolume.
+pub fn capacity(volume: &Value) -> u64 {
+    bytes(&volume["spec"]["capacity"]["storage"])
+}
+
+/// Of a claim.
+pub fn request(claim: &Value) -> u64 {
+    bytes(&claim["spec"]["resources"]["requests"]["storage"])
+}
+
+/// The names of the claims that a pod uses.
+pub fn claim_names(pod: &Value) -> impl Iterator<Item = &str> {
+    let volumes = list(&pod["spec"]["volumes"]).iter();
+    volumes.filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str())
 }
 
 pub fn name(object: &Value) -> &str {

@@ -21,7 +21,7 @@ use serde_json::Value;
 
 use self::json::{annotation, name, phase};
 use self::plan::Plan;
-use self::record::{HELD, Record, Settings};
+use self::record::{HELD, PREVIOUS, Record, Settings};
 use self::view::View;
 use crate::cluster::Cluster;
 use crate::dialog::{confirm, say};
@@ -47,7 +47,10 @@ struct Options {
     /// Copy to new volumes of this StorageClass
     #[arg(long, value_name = "CLASS", group = "action")]
     to: Option<String>,
-    /// Cancel an unfinished move, or return to the old volumes without copying
+    /// End unfinished moves. A claim that has not been swapped keeps its volume
+    #[arg(long, group = "action")]
+    cancel: bool,
+    /// Return to the old volumes, without what was written since the move
     #[arg(long, group = "action")]
     undo: bool,
     /// Give up the volumes that were kept for --undo
@@ -59,6 +62,9 @@ struct Options {
     /// Size of each new volume, at least its claim's request [default: that of the old one]
     #[arg(long, requires = "to", value_parser = size)]
     size: Option<u64>,
+    /// Node for the new volumes of claims that no pod uses
+    #[arg(long, requires = "to")]
+    node: Option<String>,
     /// Image with bash, rsync and GNU coreutils [default: that of Ashlar's node plugin]
     #[arg(long, requires = "to")]
     image: Option<String>,
@@ -136,8 +142,18 @@ fn delete_old(cluster: &Cluster<'_>, options: &Options, view: &View) -> Result<(
         let claim = kept_for(volume).filter(|claim| options.selects(claim, &settings.class));
         let Some(claim) = claim else { continue };
         if moving.contains(claim) {
-            let message = format!("{claim} has an unfinished move; finish or undo it first");
+            let message = format!("{claim} has an unfinished move; finish or cancel it first");
             return Err(CliError::conflict(message));
+        }
+        let successor = view.claim(claim).and_then(|claim| view.volume_of(claim));
+        let is_replaced = successor.is_some_and(|new| annotation(new, PREVIOUS).is_some());
+        if !is_replaced && !options.names.iter().any(|name| name == claim) {
+            say(&format!(
+                "{claim}: {} stays, because the claim has lost the volume that it moved to; \
+                 name the claim to give it up",
+                name(volume)
+            ))?;
+            continue;
         }
         let fate = match settings.policy.as_str() {
             "Retain" => "stays, because of its policy Retain; delete it and its storage yourself",
@@ -147,7 +163,7 @@ fn delete_old(cluster: &Cluster<'_>, options: &Options, view: &View) -> Result<(
         kept.push((volume, settings));
     }
     if kept.is_empty() {
-        return say("No volume is kept.");
+        return say("There is no volume to give up.");
     }
     if options.dry_run {
         return Ok(());

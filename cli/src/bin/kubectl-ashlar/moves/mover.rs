@@ -3,7 +3,7 @@
 use ashlar_platform::input::size;
 use serde_json::{Value, json};
 
-use super::json::{list, name, namespace, phase, text};
+use super::json::{is_deleted, list, name, namespace, phase, text};
 
 const SCRIPT: &str = include_str!("copy.sh");
 const COMPONENT: &str = "app.kubernetes.io/component";
@@ -35,8 +35,7 @@ pub fn claim(old: &Value, name: &str, class: &str, size_bytes: u64) -> Value {
     })
 }
 
-/// It runs beside `user`, since most volumes can be mounted on one node only.
-pub fn pod(old: &Value, temporary: &str, image: &str, user: Option<&Value>) -> Value {
+pub fn pod(old: &Value, temporary: &str, image: &str) -> Value {
     let resources = json!({
         "requests": { "cpu": "10m", "memory": "32Mi" },
         "limits": { "cpu": "1", "memory": "1Gi" },
@@ -76,18 +75,28 @@ pub fn pod(old: &Value, temporary: &str, image: &str, user: Option<&Value>) -> V
         "linkerd.io/inject": "disabled",
         "karpenter.sh/do-not-disrupt": "true",
     });
-    // A local volume may be on a node that is reserved for its workload.
-    pod["spec"]["tolerations"] = json!([{ "operator": "Exists" }]);
-    if let Some(user) = user {
-        let node = json!({ "key": "metadata.name", "operator": "In", "values": [user["spec"]["nodeName"]] });
-        pod["spec"]["affinity"] = json!({ "nodeAffinity": {
+    pod
+}
+
+/// Puts a mover beside `user`, since most volumes can be mounted on one node only, or else on `node`.
+pub fn place(pod: &mut Value, old: &Value, user: Option<&Value>, node: Option<&str>) {
+    let (spec, user) = (&mut pod["spec"], &user.unwrap_or(&Value::Null)["spec"]);
+    let node = user["nodeName"].as_str().or(node);
+    // Like the workload, it is evicted from a dead node.
+    let mut tolerations = list(&user["tolerations"]).to_vec();
+    if node.is_some() || !old["spec"]["nodeAffinity"].is_null() {
+        // That node may be cordoned, or reserved for the workload.
+        tolerations.push(json!({ "operator": "Exists", "effect": "NoSchedule" }));
+    }
+    spec["tolerations"] = json!(tolerations);
+    if let Some(node) = node {
+        let node = json!({ "key": "metadata.name", "operator": "In", "values": [node] });
+        spec["affinity"] = json!({ "nodeAffinity": {
             "requiredDuringSchedulingIgnoredDuringExecution": { "nodeSelectorTerms": [{ "matchFields": [node] }] },
         }});
-        // With another level, the runtime would relabel the files under the workload.
-        pod["spec"]["securityContext"]["seLinuxOptions"] =
-            user["spec"]["securityContext"]["seLinuxOptions"].clone();
     }
-    pod
+    // With another level, the runtime would relabel the files under the workload.
+    spec["securityContext"]["seLinuxOptions"] = user["securityContext"]["seLinuxOptions"].clone();
 }
 
 #[derive(PartialEq, Debug)]
@@ -121,6 +130,10 @@ pub fn state(pod: &Value) -> State {
         }
         ("Failed", Some(1..=128)) => State::Failed(message.to_owned()),
         ("Succeeded" | "Failed", _) => State::Lost,
+        // It may go on writing on a node that is cut off, so no other mover can use its volume.
+        _ if is_deleted(pod) => {
+            State::Failed("the mover was evicted; run the command again".to_owned())
+        }
         ("Running", _) => {
             let is_ready = |c: &Value| c["type"] == "Ready" && c["status"] == "True";
             match conditions.iter().any(is_ready) {

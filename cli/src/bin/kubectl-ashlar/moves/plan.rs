@@ -9,8 +9,11 @@ use comfy_table::{Table, presets};
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::Value;
 
-use super::json::{annotation, bytes, class, is_deleted, key, list, name, phase, text};
-use super::record::{Outcome, PREVIOUS, Record, Settings, Target};
+use super::json::{
+    annotation, capacity, claim_names, class, is_deleted, key, list, name, namespace, phase,
+    request, text,
+};
+use super::record::{PREVIOUS, Record, Settings, Target};
 use super::view::View;
 use super::{Options, mover};
 use crate::cluster::Cluster;
@@ -79,7 +82,7 @@ impl Plan {
         for claim in view.claims.iter().filter(|claim| !mover::is_mover(claim)) {
             let (key, volume) = (key(claim), view.volume_of(claim));
             let from = volume.map_or(class(claim), class);
-            if unfinished.contains(&key) || !options.selects(&key, from) {
+            if options.cancel || unfinished.contains(&key) || !options.selects(&key, from) {
                 continue;
             }
             if let Err(why) = plan.begin(options, view, claim) {
@@ -91,6 +94,9 @@ impl Plan {
         }
         if let Some(to) = &options.to {
             plan.check_target(cluster, options, view, to)?;
+        }
+        if options.undo {
+            plan.check_companions(options, view);
         }
         Ok(plan)
     }
@@ -115,17 +121,19 @@ impl Plan {
         if !options.selects(&key, &Settings::of(old).class) {
             return;
         }
-        let is_committed = matches!(record.outcome, Some(Outcome::New(_)));
-        let problem = match (&record.target, &options.to) {
-            (Target::Kept(_), Some(_)) => "undo; finish it with --undo".to_owned(),
-            (Target::Copy { class, .. }, to)
-                if to.as_ref().map_or(is_committed, |to| to != class) =>
-            {
-                format!("move; finish it with --to {class}")
+        let finish = match &record.target {
+            Target::Kept(_) if !options.undo => Some("--undo".to_owned()),
+            Target::Copy { class, .. } if options.to.as_ref() != Some(class) => {
+                Some(format!("--to {class}"))
             }
-            _ => return self.add(view, old, record, true),
+            _ => None,
         };
-        (self.problems).push(format!("{key} has an unfinished {problem}"));
+        let Some(finish) = finish.filter(|_| !options.cancel) else {
+            return self.add(view, old, record, true);
+        };
+        (self.problems).push(format!(
+            "{key} has an unfinished move; finish it with {finish}, or pass --cancel"
+        ));
     }
 
     /// Adds a claim, or says why it cannot move.
@@ -138,8 +146,8 @@ impl Plan {
         let (key, old) = (key(claim), view.volume_of(claim));
         let old = old.filter(|_| phase(claim) == "Bound" && !is_deleted(claim));
         let old = old.ok_or("is not bound, or is being deleted")?;
-        let request = bytes(&claim["spec"]["resources"]["requests"]["storage"]);
-        let target = match (&options.to, annotation(old, PREVIOUS)) {
+        let previous = annotation(old, PREVIOUS).filter(|name| !name.is_empty());
+        let target = match (&options.to, previous) {
             (Some(to), _) if to == class(old) => {
                 self.notes.push(format!("{key} is on {to} already"));
                 return Ok(());
@@ -149,23 +157,29 @@ impl Plan {
                 return Ok(());
             }
             (Some(to), _) => {
-                let capacity = bytes(&old["spec"]["capacity"]["storage"]);
+                let user = view
+                    .users(claim)
+                    .first()
+                    .map(|pod| text(&pod["spec"]["nodeName"]));
                 let id = uuid::Uuid::now_v7().simple().to_string();
                 Target::Copy {
                     name: format!("ashlar-move-{}", &id[20..]),
                     class: to.clone(),
-                    size_bytes: options.size.unwrap_or(capacity).max(request),
+                    size_bytes: options.size.unwrap_or(capacity(old)).max(request(claim)),
+                    node: user.or(options.node.as_deref()).map(str::to_owned),
                 }
             }
             (None, Some(previous)) => {
                 let kept = view.volume(previous);
                 let kept = kept.filter(|kept| super::kept_for(kept) == Some(&key));
                 let kept = kept.ok_or(format!("no longer has its old volume {previous}"))?;
-                if bytes(&kept["spec"]["capacity"]["storage"]) < request {
+                if capacity(kept) < request(claim) {
                     return Err("has outgrown its old volume; copy it back with --to".to_owned());
                 }
+                let time = kept["status"]["lastPhaseTransitionTime"].as_str();
+                let time = time.unwrap_or("before the move");
                 self.notes.push(format!(
-                    "{key} returns to its data from before the move; --to copies today's instead"
+                    "{key} returns to its data from {time}; --to copies today's instead"
                 ));
                 Target::Kept(previous.to_owned())
             }
@@ -178,6 +192,41 @@ impl Plan {
         };
         self.add(view, old, record, false);
         Ok(())
+    }
+
+    /// A database would find its old tables beside today's WAL.
+    fn check_companions(&mut self, options: &Options, view: &View) {
+        let undone = BTreeSet::from_iter(self.items.iter().map(|item| item.record.key()));
+        for item in self.items.iter().filter(|item| !item.is_resumed) {
+            let (claim, key) = (&item.record.claim, item.record.key());
+            let companions = view.consumers(claim).into_iter().flat_map(claim_names);
+            let mut companions = companions.map(|name| format!("{}/{name}", namespace(claim)));
+            let other = companions.find(|other| !undone.contains(other));
+            if let Some(other) = other.filter(|_| !options.names.contains(&key)) {
+                self.problems.push(format!(
+                    "{key} shares a pod with {other}, which would keep today's data; name the \
+                     claim to undo it anyway"
+                ));
+            }
+        }
+    }
+
+    /// A new volume that is tied to its mover's node must be where its pod can run.
+    fn check_nodes(&mut self, options: &Options, target: Option<&StorageClass>) {
+        let is_tied = target.is_none_or(|class| {
+            let is_ours = class.provisioner == options.driver;
+            class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer")
+                && (!is_ours || objects::parameter(class, "placement") == Some("pinned"))
+        });
+        for item in self.items.iter().filter(|item| is_tied && !item.is_resumed) {
+            let is_placed = !matches!(item.record.target, Target::Copy { node: None, .. });
+            if !is_placed && item.old["spec"]["nodeAffinity"].is_null() {
+                self.problems.push(format!(
+                    "{} has no pod that shows where its new volume belongs; start one, or pass --node",
+                    item.record.key()
+                ));
+            }
+        }
     }
 
     fn check_target(
@@ -198,6 +247,7 @@ impl Plan {
         if self.items.is_empty() {
             return Ok(());
         }
+        self.check_nodes(options, target);
         self.image = match &options.image {
             Some(image) => image.clone(),
             None => cluster.image(NODE_PLUGIN)?,
@@ -206,7 +256,7 @@ impl Plan {
         let new = Vec::from_iter(new.filter_map(|item| Some((item, item.new_copy()?))));
         let objects = new.iter().flat_map(|&(item, (name, size))| {
             let claim = &item.record.claim;
-            let pod = mover::pod(claim, name, &self.image, None);
+            let pod = mover::pod(claim, name, &self.image);
             [mover::claim(claim, name, to, size), pod]
         });
         if let Err(error) = cluster.send(&["create", "--dry-run=server"], &Vec::from_iter(objects))
@@ -246,7 +296,9 @@ impl Plan {
 fn check_claim(options: &Options, claim: &Value) -> std::result::Result<(), &'static str> {
     let mut owners = list(&claim["metadata"]["ownerReferences"]).iter();
     let names_volume = annotation(claim, "pv.kubernetes.io/bound-by-controller").is_none();
-    if claim["spec"]["volumeMode"] == "Block" {
+    if claim["metadata"]["labels"]["app.kubernetes.io/name"] == "ashlar" {
+        Err("belongs to Ashlar itself")
+    } else if claim["spec"]["volumeMode"] == "Block" {
         Err("is a block volume; use `ashlar volume import` or `export`")
     } else if owners.any(|owner| owner["kind"] == "Pod") {
         Err("is ephemeral; change the class in its pod's template")
@@ -308,5 +360,77 @@ impl fmt::Display for Plan {
             false => write!(f, "{}", table.trim_fmt())?,
         }
         self.notes.iter().try_for_each(|note| write!(f, "\n{note}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+    use serde_json::json;
+
+    use super::super::record::HELD;
+    use super::*;
+
+    fn options(line: &str) -> Options {
+        Options::parse_from(line.split(' '))
+    }
+
+    /// A pod with the claims `data`, which has moved, and `wal`.
+    fn shop() -> View {
+        let claim = |name: &str| {
+            let annotations = json!({ "pv.kubernetes.io/bound-by-controller": "yes" });
+            json!({
+                "metadata": { "namespace": "shop", "name": name, "annotations": annotations },
+                "spec": { "volumeName": name },
+                "status": { "phase": "Bound" },
+            })
+        };
+        let volume = |name: &str, annotations: Value| json!({ "metadata": { "name": name, "annotations": annotations }, "status": { "phase": "Released" } });
+        let kept = json!({ HELD: "", super::super::KEPT_ANNOTATION: "shop/data" });
+        let volumes =
+            ["data", "wal"].map(|name| json!({ "persistentVolumeClaim": { "claimName": name } }));
+        View {
+            volumes: vec![
+                volume("data", json!({ PREVIOUS: "old" })),
+                volume("wal", json!({})),
+                volume("old", kept),
+            ],
+            claims: vec![claim("data"), claim("wal")],
+            pods: vec![
+                json!({ "metadata": { "namespace": "shop" }, "spec": { "volumes": volumes } }),
+            ],
+        }
+    }
+
+    fn begun(options: &Options, view: &View) -> Plan {
+        let mut plan = Plan::default();
+        assert_eq!(plan.begin(options, view, &view.claims[0]), Ok(()));
+        plan
+    }
+
+    #[test]
+    fn only_a_named_claim_is_undone_without_its_pods_other_claims() {
+        for (line, problems) in [("move shop --undo", 1), ("move shop/data --undo", 0)] {
+            let mut plan = begun(&options(line), &shop());
+            plan.check_companions(&options(line), &shop());
+            assert_eq!((plan.items.len(), plan.problems.len()), (1, problems));
+        }
+    }
+
+    #[test]
+    fn a_local_volume_for_a_stopped_workload_needs_a_node() {
+        for (line, problems) in [("move shop --to a", 1), ("move shop --to a --node n", 0)] {
+            let mut plan = begun(&options(line), &shop());
+            plan.check_nodes(&options(line), None);
+            assert_eq!(plan.problems.len(), problems);
+        }
+    }
+
+    #[test]
+    fn the_claim_of_a_metadata_member_stays() {
+        let (mut claim, options) = (shop().claims.remove(0), options("move shop --to ashlar"));
+        assert_eq!(check_claim(&options, &claim), Ok(()));
+        claim["metadata"]["labels"] = json!({ "app.kubernetes.io/name": "ashlar" });
+        assert!(check_claim(&options, &claim).is_err());
     }
 }

@@ -10,7 +10,7 @@ use super::json::{annotation, class, key, name, namespace, text};
 pub const RECORD: &str = "ashlar.io/move";
 /// On a PersistentVolume that is set to `Retain`: its [`Settings`].
 pub const HELD: &str = "ashlar.io/move-settings";
-/// On the PersistentVolume of a moved claim: the one that `--undo` returns to.
+/// On the PersistentVolume of a moved claim: the one that `--undo` returns to. It is empty after an undo.
 pub const PREVIOUS: &str = "ashlar.io/moved-from";
 /// On a claim, so that nobody creates another of its name before a volume waits for that.
 pub const FINALIZER: &str = "ashlar.io/move";
@@ -33,6 +33,8 @@ pub enum Target {
         name: String,
         class: String,
         size_bytes: u64,
+        /// Where the mover runs unless a pod uses the claim.
+        node: Option<String>,
     },
     /// The PersistentVolume from before the last move.
     Kept(String),

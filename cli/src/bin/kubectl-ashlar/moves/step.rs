@@ -9,7 +9,8 @@ use ashlar_proto::unstable::claims::KEPT_ANNOTATION;
 use serde_json::{Map, Value, json};
 
 use super::json::{
-    annotation, class, has_ended, is_deleted, list, name, namespace, phase, text, uid,
+    annotation, capacity, class, has_ended, is_deleted, list, name, namespace, phase, request,
+    text, uid,
 };
 use super::mover::{self, State};
 use super::record::{FINALIZER, HELD, Outcome, PREVIOUS, RECORD, Record, Settings, Target};
@@ -30,6 +31,10 @@ pub enum Step<'a> {
     Create(Value),
     Patch(&'a Value, Value),
     Delete(&'a Value),
+    /// Deletes the claim, which its finalizer keeps.
+    Fence(&'a Value),
+    /// Deletes a mover without waiting for its node, which may be dead.
+    Kill(&'a Value),
     /// Starts the final pass in a mover. It may be repeated.
     Finalize(&'a Value),
     /// With what it waits for.
@@ -43,7 +48,7 @@ pub enum Step<'a> {
 pub struct Rules<'a> {
     pub image: &'a str,
     pub may_start_mover: bool,
-    /// No other move of the command is in its first pass, so the workload is down only once.
+    /// No other move of the command is unprepared, so the workload is down only once.
     pub may_fence: bool,
     pub restarts: bool,
     /// An uncommitted copy is to be given up.
@@ -84,6 +89,14 @@ impl<'a> Move<'a> {
             && !matches!(state, Some(State::Ready | State::Equal(_)))
     }
 
+    /// Whether it has steps to take before its claim can be fenced.
+    pub fn is_unprepared(&self) -> bool {
+        let is_guarded =
+            |claim: &Value| list(&claim["metadata"]["finalizers"]).contains(&json!(FINALIZER));
+        let is_unguarded = self.record.outcome.is_none() && !self.original().is_none_or(is_guarded);
+        is_unguarded || self.is_copying()
+    }
+
     pub fn next(&self, rules: Rules<'_>) -> Step<'a> {
         match &self.record.outcome {
             None => self.prepare(rules),
@@ -92,8 +105,13 @@ impl<'a> Move<'a> {
     }
 
     fn commit(&self, outcome: Outcome) -> Step<'a> {
+        let mut claim = self.original().unwrap_or(&self.record.claim).clone();
+        // A StatefulSet that scales down may have made the pod an owner, so that both are deleted.
+        if let Some(owners) = claim["metadata"]["ownerReferences"].as_array_mut() {
+            owners.retain(|owner| owner["kind"] != "Pod");
+        }
         let record = Record {
-            claim: self.original().unwrap_or(&self.record.claim).clone(),
+            claim,
             target: self.record.target.clone(),
             outcome: Some(outcome),
         };
@@ -105,7 +123,7 @@ impl<'a> Move<'a> {
     }
 
     fn prepare(&self, rules: Rules<'_>) -> Step<'a> {
-        if rules.cancels && self.record.temporary().is_some() {
+        if rules.cancels {
             return self.give_up("the move was cancelled");
         }
         let Some(claim) = self.original() else {
@@ -119,15 +137,16 @@ impl<'a> Move<'a> {
             finalizers.push(json!(FINALIZER));
             return Step::Patch(claim, json!({ "metadata": { "finalizers": finalizers } }));
         }
-        let (temporary, class, size_bytes) = match &self.record.target {
+        let (temporary, class, size_bytes, node) = match &self.record.target {
             Target::Copy {
                 name,
                 class,
                 size_bytes,
-            } => (name, class, *size_bytes),
+                node,
+            } => (name, class, *size_bytes, node.as_deref()),
             Target::Kept(kept) => {
                 let step = self.stop_users(claim, rules);
-                return step.unwrap_or_else(|| self.commit_to(self.view.volume(kept)));
+                return step.unwrap_or_else(|| self.commit_to(claim, self.view.volume(kept)));
             }
         };
         let Some(new) = self.temporary_claim() else {
@@ -139,14 +158,16 @@ impl<'a> Move<'a> {
                 (true, _) => self.give_up("the mover was lost; run the command again"),
                 (false, false) => Step::Wait("waits for other copies".to_owned()),
                 (false, true) => {
+                    let mut pod = mover::pod(claim, temporary, rules.image);
                     let user = self.view.users(claim).first().copied();
-                    Step::Create(mover::pod(claim, temporary, rules.image, user))
+                    mover::place(&mut pod, self.old, user, node);
+                    Step::Create(pod)
                 }
             };
         };
         match mover::state(pod) {
             State::Failed(why) => self.give_up(&why),
-            State::Equal(_) if is_deleted(claim) => self.commit_to(self.view.volume_of(new)),
+            State::Equal(_) if is_deleted(claim) => self.commit_to(claim, self.view.volume_of(new)),
             State::Lost | State::Equal(_) => remove(pod),
             State::Starting(_) if is_deleted(claim) => {
                 self.give_up("the claim was deleted before the mover started")
@@ -158,9 +179,13 @@ impl<'a> Move<'a> {
         }
     }
 
-    fn commit_to(&self, new: Option<&'a Value>) -> Step<'a> {
+    fn commit_to(&self, claim: &Value, new: Option<&'a Value>) -> Step<'a> {
         match new.filter(|new| !is_deleted(new)) {
             None => self.give_up("the other volume was deleted meanwhile"),
+            // Kubernetes would not bind it, and would provision an empty one.
+            Some(new) if capacity(new) < request(claim) => {
+                self.give_up("the claim has grown meanwhile; run the command again")
+            }
             Some(new) if annotation(new, HELD).is_none() => {
                 Step::Patch(new, Settings::of(new).hold())
             }
@@ -181,7 +206,7 @@ impl<'a> Move<'a> {
             return Some(match (rules.may_fence, is_used && !rules.restarts) {
                 (false, _) => Step::Wait("copied, and waits for the other claims".to_owned()),
                 (true, true) => self.await_users(claim),
-                (true, false) => Step::Delete(claim),
+                (true, false) => Step::Fence(claim),
             });
         }
         let is_removable = |pod: &&Value| {
@@ -197,7 +222,10 @@ impl<'a> Move<'a> {
 
     fn swap(&self, outcome: &Outcome, rules: Rules<'_>) -> Step<'a> {
         if let Some(pod) = self.mover() {
-            return remove(pod);
+            return match pod["metadata"]["deletionGracePeriodSeconds"] == 0 {
+                true => remove(pod),
+                false => Step::Kill(pod),
+            };
         }
         if let Some(claim) = self.temporary_claim() {
             let copy = self.view.volume_of(claim);
@@ -321,17 +349,20 @@ impl<'a> Move<'a> {
     fn finish(&self, winner: &'a Value) -> Step<'a> {
         let has_moved = name(winner) != name(self.old);
         if annotation(winner, HELD).is_none() && has_moved {
-            let annotations = json!({ RECORD: null, KEPT_ANNOTATION: self.record.key() });
+            let annotations =
+                json!({ RECORD: null, PREVIOUS: null, KEPT_ANNOTATION: self.record.key() });
             return Step::Patch(
                 self.old,
                 json!({ "metadata": { "annotations": annotations } }),
             );
         }
-        // An undo leaves nothing to undo, so that repeating the command does not reverse it.
-        let can_undo = has_moved && self.record.temporary().is_some();
         let mut patch = Settings::of(winner).release();
         let annotations = &mut patch["metadata"]["annotations"];
-        annotations[PREVIOUS] = json!(can_undo.then(|| name(self.old)));
+        if has_moved {
+            // An undo leaves nothing to undo, so that repeating the command does not reverse it.
+            let is_copy = self.record.temporary().is_some();
+            annotations[PREVIOUS] = json!(if is_copy { name(self.old) } else { "" });
+        }
         annotations[KEPT_ANNOTATION] = Value::Null;
         annotations[RECORD] = Value::Null;
         Step::Patch(winner, patch)
@@ -381,7 +412,7 @@ mod tests {
             volumes: ["old", "new"]
                 .map(|name| json!({ "metadata": { "name": name } }))
                 .into(),
-            pods: vec![pod(mover::pod(&data, "copy", "image", None), ready)],
+            pods: vec![pod(mover::pod(&data, "copy", "image"), ready)],
             claims: vec![data, claim("copy", "new")],
         }
     }
@@ -391,6 +422,7 @@ mod tests {
             name: "copy".to_owned(),
             class: "ashlar".to_owned(),
             size_bytes: 1,
+            node: None,
         };
         let record = Record {
             claim: claim("data", "old"),
@@ -453,6 +485,47 @@ mod tests {
             committed(&next(&view, None)),
             Some(Outcome::New("new".to_owned()))
         );
+    }
+
+    /// The final pass has succeeded, and the new volume is held.
+    fn proven() -> View {
+        let mut view = fenced();
+        let state = json!({ "terminated": { "exitCode": 0 } });
+        view.pods[0]["status"] =
+            json!({ "phase": "Succeeded", "containerStatuses": [{ "state": state }] });
+        view.volumes[1]["metadata"]["annotations"] = json!({ HELD: "{}" });
+        view
+    }
+
+    #[test]
+    fn a_claim_that_outgrew_its_copy_keeps_its_volume() {
+        let mut view = proven();
+        view.volumes[1]["spec"]["capacity"]["storage"] = json!("1Gi");
+        view.claims[0]["spec"]["resources"]["requests"]["storage"] = json!("2Gi");
+        let outcome = committed(&next(&view, None));
+        assert!(matches!(outcome, Some(Outcome::Old(why)) if why.contains("grown")));
+    }
+
+    #[test]
+    fn the_new_claim_does_not_follow_a_pod_that_was_scaled_down() {
+        let mut view = proven();
+        let owners = json!([{ "kind": "Pod" }, { "kind": "Cluster" }]);
+        view.claims[0]["metadata"]["ownerReferences"] = owners;
+        let Step::Patch(_, patch) = next(&view, None) else {
+            panic!()
+        };
+        let claim = Record::of(&patch).unwrap().unwrap().claim;
+        let kept = json!([{ "kind": "Cluster" }]);
+        assert_eq!(claim["metadata"]["ownerReferences"], kept);
+    }
+
+    #[test]
+    fn a_mover_on_a_dead_node_ends_the_move() {
+        let mut view = fenced();
+        view.pods[0]["metadata"]["deletionTimestamp"] = json!("now");
+        let outcome = committed(&next(&view, None));
+        assert!(matches!(outcome, Some(Outcome::Old(_))));
+        assert!(matches!(next(&view, outcome), Step::Kill(_)));
     }
 
     #[test]

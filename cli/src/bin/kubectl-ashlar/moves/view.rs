@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use ashlar_cli::unstable::error::Result;
 use serde_json::Value;
 
-use super::json::{has_ended, key, list, name, namespace, text};
+use super::json::{claim_names, has_ended, key, name, namespace, text};
 use crate::cluster::Cluster;
 
 #[derive(Default, Clone)]
@@ -51,15 +51,19 @@ impl View {
         self.volume(text(&claim["spec"]["volumeName"]))
     }
 
-    /// The pods that keep a claim from being deleted: those that name it and have a node.
-    pub fn holders(&self, claim: &Value) -> Vec<&Value> {
-        let names_it = |volume: &Value| volume["persistentVolumeClaim"]["claimName"] == name(claim);
-        let holds = |pod: &&Value| {
-            namespace(pod) == namespace(claim)
-                && !text(&pod["spec"]["nodeName"]).is_empty()
-                && list(&pod["spec"]["volumes"]).iter().any(names_it)
+    /// The pods that name a claim.
+    pub fn consumers(&self, claim: &Value) -> Vec<&Value> {
+        let names_it = |pod: &&Value| {
+            namespace(pod) == namespace(claim) && claim_names(pod).any(|c| c == name(claim))
         };
-        self.pods.iter().filter(holds).collect()
+        self.pods.iter().filter(names_it).collect()
+    }
+
+    /// The consumers that keep a claim from being deleted: those that have a node.
+    pub fn holders(&self, claim: &Value) -> Vec<&Value> {
+        let mut pods = self.consumers(claim);
+        pods.retain(|pod| !text(&pod["spec"]["nodeName"]).is_empty());
+        pods
     }
 
     /// The holders that may write to a claim.
