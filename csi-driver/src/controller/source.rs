@@ -160,21 +160,25 @@ impl Backup {
         };
         let found = self.find(metadata).await?.ok_or_else(absent)?;
         check_encryption(Some(found.encrypted_volume), encrypted)?;
-        // The claim that was backed up may have requested less than its volume had.
         let requested = requested_bytes(found.labels.get(CLAIM_REQUEST), found.size_bytes);
-        let raise = |bytes| {
-            if bytes < requested {
-                bytes
-            } else {
-                found.size_bytes.max(bytes)
-            }
-        };
-        let range = Range {
-            required: range.required.map(raise),
-            limit: range.limit,
-        };
-        size_for(found.size_bytes, &range, min)
+        size_for_backup(found.size_bytes, requested, range, min)
     }
+}
+
+/// The claim that was backed up may have `requested` less than its volume had, and may do so again.
+fn size_for_backup(size: u64, requested: u64, range: &Range, min: u64) -> Result<u64> {
+    let raise = |bytes| {
+        if bytes < requested {
+            bytes
+        } else {
+            size.max(bytes)
+        }
+    };
+    let range = Range {
+        required: range.required.map(raise),
+        limit: range.limit,
+    };
+    size_for(size, &range, min)
 }
 
 /// The source of a volume, as CSI writes it.
@@ -251,6 +255,20 @@ mod tests {
             assert_eq!(Source::of(&volume), Some(source));
         }
         assert_eq!(Source::of(&pb::Volume::default()), None);
+    }
+
+    #[test]
+    fn a_backup_accepts_the_request_of_its_claim() {
+        let size_mib = |mib: u64| {
+            let range = Range {
+                required: Some(mib << 20),
+                limit: None,
+            };
+            let size = size_for_backup(64 << 20, 32 << 20, &range, 1 << 20);
+            size.ok().map(|bytes| bytes >> 20)
+        };
+        let sizes = [16, 32, 48, 128].map(size_mib);
+        assert_eq!(sizes, [None, Some(64), Some(64), Some(128)]);
     }
 
     #[test]

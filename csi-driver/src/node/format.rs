@@ -255,6 +255,19 @@ mod tests {
     }
 
     #[test]
+    fn a_restore_keeps_its_file_system() {
+        let labelled = |label: &str| pb::Volume {
+            labels: [(label.to_owned(), "backup".to_owned())].into(),
+            ..pb::Volume::default()
+        };
+        let inherits = [SOURCE_LABEL, RESTORED_FROM, "team"].map(labelled);
+        assert_eq!(
+            inherits.map(|v| inherits_file_system(&v)),
+            [true, true, false]
+        );
+    }
+
+    #[test]
     fn only_a_volume_without_data_is_formatted() {
         let new = |fs| Ok(Plan::Format { fs, again: false });
         let any = wanted(None);

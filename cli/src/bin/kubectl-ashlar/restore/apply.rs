@@ -13,6 +13,7 @@ use ashlar_platform::input::size;
 use ashlar_proto::labels::{
     CLAIM_ANNOTATION_PREFIX, CLAIM_LABEL_PREFIX, CLAIM_REQUEST, requested_bytes,
 };
+use ashlar_proto::unstable::affinity::{INSTANCE, PINNED_NODE};
 use k8s_openapi::api::core::v1::{
     Event, Namespace, Node, PersistentVolumeClaim, PersistentVolumeClaimSpec,
     TopologySelectorLabelRequirement, TopologySelectorTerm, TypedLocalObjectReference,
@@ -28,7 +29,7 @@ use super::Options;
 use super::plan::{BACKUP_ANNOTATION, Item, Plan, UNTIL_ANNOTATION};
 use crate::cluster::Cluster;
 use crate::dialog::say;
-use crate::objects::{annotation, is_bound, name, namespace, source_name};
+use crate::objects::{annotation, is_bound, name, namespace, parameter, source_name};
 
 /// The scheduler's signal to provision a claim of a class with `WaitForFirstConsumer`.
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
@@ -219,7 +220,7 @@ fn select_nodes(
         let class =
             class.filter(|c| c.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer"));
         if annotation(claim, SELECTED_NODE).is_none() {
-            waiting.extend(class.map(|class| (class, claim)));
+            waiting.extend(class.map(|class| (class, item, claim)));
         }
     }
     if waiting.is_empty() {
@@ -234,7 +235,7 @@ fn select_nodes(
         !is_cordoned && own.any(|d| d.name == options.driver)
     });
     let mut by_node = BTreeMap::<&str, Vec<_>>::new();
-    for (class, claim) in waiting {
+    for (class, item, claim) in waiting {
         let allowed: Vec<_> = nodes.iter().filter(|n| is_allowed(class, n)).collect();
         if allowed.is_empty() {
             let (driver, class) = (&options.driver, name(class));
@@ -243,7 +244,18 @@ fn select_nodes(
                 message + "; add one, and run the same command",
             ));
         }
-        let node = name(allowed[*turn % allowed.len()]);
+        let node = match parameter(class, "placement") {
+            Some("pinned") => {
+                let homes = BTreeSet::from_iter(
+                    plan.items
+                        .iter()
+                        .filter(|i| i.class == item.class)
+                        .map(home),
+                );
+                pin(home(item), &homes, allowed)
+            }
+            _ => name(allowed[*turn % allowed.len()]),
+        };
         by_node.entry(node).or_default().push(claim);
         *turn += 1;
     }
@@ -255,6 +267,29 @@ fn select_nodes(
         }
     }
     Ok(())
+}
+
+/// What the claims of one pod have in common.
+fn home(item: &Item) -> &str {
+    let known = [PINNED_NODE, INSTANCE]
+        .into_iter()
+        .find_map(|key| item.backup.labels.get(key));
+    known.unwrap_or(&item.target)
+}
+
+/// The node of a pinned claim, for good. Claims of one home stay together, and homes apart.
+fn pin<'a>(home: &'a str, homes: &BTreeSet<&str>, mut nodes: Vec<&'a Node>) -> &'a str {
+    if (homes.iter()).all(|home| nodes.iter().any(|&node| name(node) == *home)) {
+        return home;
+    }
+    let is_open = |node: &&Node| {
+        let mut taints = node.spec.iter().flat_map(|spec| &spec.taints).flatten();
+        taints.all(|taint| taint.effect == "PreferNoSchedule")
+    };
+    if nodes.iter().any(is_open) {
+        nodes.retain(is_open);
+    }
+    name(nodes[homes.iter().take_while(|other| **other != home).count() % nodes.len()])
 }
 
 fn is_allowed(class: &StorageClass, node: &Node) -> bool {
@@ -298,6 +333,21 @@ mod tests {
 
     use super::super::backups::Backup;
     use super::*;
+
+    #[test]
+    fn pinned_claims_of_one_node_stay_together_and_others_apart() {
+        let node = |name: &str, taints: Value| -> Node {
+            let node = json!({ "metadata": { "name": name }, "spec": { "taints": taints } });
+            from_value(node).unwrap()
+        };
+        let taint = json!([{ "key": "gpu", "effect": "NoSchedule" }]);
+        let nodes = [node("a", taint), node("b", json!([])), node("c", json!([]))];
+        let pins = |homes: [&'static str; 3]| {
+            homes.map(|home| pin(home, &homes.into(), nodes.iter().collect()))
+        };
+        assert_eq!(pins(["y", "x", "y"]), ["c", "b", "c"]);
+        assert_eq!(pins(["c", "a", "c"]), ["c", "a", "c"]);
+    }
 
     #[test]
     fn a_claim_has_only_the_fields_of_its_plan() {

@@ -267,6 +267,23 @@ mod tests {
     }
 
     #[test]
+    fn a_schedule_has_stopped_if_others_ran_after_it_was_due() {
+        const HOUR_MS: u64 = 3_600_000;
+        let made = |schedule: &str, hour: u64| Backup {
+            schedule: schedule.to_owned(),
+            snapshot_unix_ms: hour * HOUR_MS,
+            labels: [(BACKUP_LABEL.to_owned(), "0 0 * * *;1;shop".to_owned())].into(),
+            ..Backup::default()
+        };
+        let has_stopped = |schedule: &str, newest_hour: u64| {
+            let (own, other) = (made(schedule, 24), made("other", newest_hour));
+            outlived_by(&own, &[&own, &other]).is_some()
+        };
+        assert!(has_stopped("daily", 49));
+        assert!(!has_stopped("daily", 47) && !has_stopped("", 49));
+    }
+
+    #[test]
     fn a_group_without_a_common_instant_is_a_problem() {
         let instants = [("ab", "nightly", true), ("ac", "nightly", false)];
         assert_eq!(chosen(&instants, false).1, 1);

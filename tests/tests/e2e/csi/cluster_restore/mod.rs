@@ -145,6 +145,8 @@ fn a_claim_is_empty_only_with_proof(site: &Site, repository: &Path, old: &str) {
         ];
         site.create(&create(volume, SIZE as i64, &parameters))
     };
+    let unnamed = json!({ "metadata": { "annotations": null } });
+    site.api.patch("storageclasses", "plain", &unnamed);
     let named = ("restoreClusters", old);
     let refusal = |namespace, more| provision("refused", namespace, more).unwrap_err();
     let unnamed = refusal("shop", ("replicas", "1"));
