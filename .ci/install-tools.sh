@@ -16,7 +16,7 @@ lint="shellcheck python3-venv"
 images="buildah debootstrap binutils"
 kubernetes="$images user-mode-linux busybox kmod iproute2 iptables nftables e2fsprogs openssl procps python3-yaml"
 kubernetes="$kubernetes crun containernetworking-plugins dropbear-bin openssh-client systemd dbus postgresql-15"
-kubernetes="$kubernetes nfs-common nfs-ganesha nfs-ganesha-vfs curl zstd xz-utils bzip2"
+kubernetes="$kubernetes nfs-common nfs-ganesha nfs-ganesha-vfs curl zstd xz-utils bzip2 jq"
 all="$test $images $lint dpkg-dev g++ tini strace nbd-client btrfs-progs user-mode-linux qemu-system-x86 busybox kmod iproute2 iptables nftables util-linux nfs-common nfs-kernel-server nfs-ganesha nfs-ganesha-vfs postgresql postgresql-contrib python3-yaml udev lvm2 fdisk chromium bzip2"
 
 skipped() {

@@ -317,6 +317,17 @@ groups:
             Nodes keep requesting volumes that cannot be published to them
           description: >-
             `ashlar volume explain VOLUME` shows the refusal.
+      - alert: AshlarPinnedNodeGone
+        expr: >-
+          max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarPinnedNodeGone"}) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          runbook_url: "{{ .Values.metrics.prometheusRule.runbookUrl }}/AshlarPinnedNodeGone.md"
+          summary: >-
+            Volumes are pinned to a node that was deleted, so their pods cannot start
+          description: >-
+            `ashlar status` names them.
       - alert: AshlarVolumesColocated
         expr: >-
           max(ashlar_metadata_conditions{namespace="{{ .Release.Namespace }}",condition="AshlarVolumesColocated"}) > 0

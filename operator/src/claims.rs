@@ -10,6 +10,7 @@ use ashlar_platform::os::random::request_id;
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::labels::{self, CLAIM_ANNOTATION_PREFIX, CLAIM_LABEL_PREFIX};
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::affinity::{PINNED_NODE, UNPINNED};
 use ashlar_proto::unstable::claims::KEPT_ANNOTATION;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use kube::ResourceExt as _;
@@ -63,6 +64,7 @@ pub async fn record(
         claim.namespace().unwrap_or_default(),
         claim.name_any()
     );
+    let is_unpinned = volume.labels.contains_key(PINNED_NODE) && spec.node_affinity.is_none();
     let fields = [
         (labels::BOUND_CLAIM, Some(name)),
         (labels::CLAIM_REQUEST, smaller_request(claim, volume)),
@@ -72,6 +74,7 @@ pub async fn record(
         (labels::CLAIM_ACCESS_MODES, Some(modes.join("+"))),
         (labels::CLAIM_VOLUME_MODE, spec.volume_mode.clone()),
         (labels::CLAIM_FS_TYPE, fs_type),
+        (UNPINNED, is_unpinned.then(|| "true".to_owned())),
     ];
     let mut set = volume.labels.clone();
     for (key, value) in fields {

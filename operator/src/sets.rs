@@ -27,11 +27,15 @@ pub fn assign(
     }
     let mut owners = user.iter().flat_map(|pod| pod.owner_references());
     let stateful_set = owners.find(|owner| owner.kind == "StatefulSet");
-    let name = match (labels.get(CLAIM_LABEL_KEY), stateful_set) {
-        (Some(key), _) => label(claim, key).map(|value| format!("{key}={value}")),
-        // With more replicas, the loss of a domain costs no instance its data.
-        _ if replicas > 1 => None,
+    let key = labels.get(CLAIM_LABEL_KEY);
+    let named = key.and_then(|key| Some(format!("{key}={}", label(claim, key)?)));
+    // With more replicas, the loss of a domain costs no instance its data.
+    let is_exempt = replicas > 1 || key.is_some_and(|key| key == "none");
+    let name = match (named, stateful_set) {
+        (Some(name), _) => Some(name),
+        _ if is_exempt => None,
         (None, Some(owner)) => Some(format!("statefulset={}", owner.name)),
+        (None, None) if user.is_some() && key.is_some() => None,
         (None, None) => return,
     };
     let Some(name) = name else {
@@ -79,6 +83,10 @@ mod tests {
         let named = after(2, None, &[(CLAIM_LABEL_KEY, "cluster")]);
         assert_eq!(named, ["kubernetes:shop/cluster=pg", ""]);
         assert_eq!(after(1, Some(&pod), &[(CLAIM_LABEL_KEY, "none")]), ["", ""]);
+        assert_eq!(
+            after(1, Some(&pod), &[(CLAIM_LABEL_KEY, "absent")]),
+            [own, "db-1"]
+        );
         assert_eq!(after(1, Some(&pod), &[(SET, "mine")]), ["mine", ""]);
     }
 }

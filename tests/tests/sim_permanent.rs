@@ -136,6 +136,20 @@ fn nodes_that_are_replaced_as_fast_as_drains_allow_take_nothing_with_them() {
 }
 
 #[test]
+fn anti_affinity_delays_no_repair_and_no_drain() {
+    let options = Options {
+        faults: vec![DeadNode, BlankDisk, ReplaceTwo, FullDisk, DrainTwo],
+        objects: vec![Attached, Detached, Family],
+        is_one_set: true,
+        ..Options::default()
+    };
+    for seed in 0..times("ASHLAR_SIM_SET_SEEDS", 15, 1_000) {
+        let violations = permanent::run(seed, &options).violations;
+        assert_eq!(violations, Vec::<String>::new(), "seed {seed}");
+    }
+}
+
+#[test]
 fn a_dead_client_does_not_keep_a_corrupt_replica_from_being_rebuilt() {
     assert_survives(&[DamagedDisk, PowerCut, AbsentClients], Attached, 10);
 }

@@ -74,6 +74,7 @@ const RUNBOOKS: &[(&str, &str)] = files!(
         "AshlarNodeSilent",
         "AshlarOperatorControllerFailing",
         "AshlarOperatorDown",
+        "AshlarPinnedNodeGone",
         "AshlarPoolFull",
         "AshlarPoolZonesMissing",
         "AshlarPublishRefused",

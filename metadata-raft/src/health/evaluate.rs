@@ -20,7 +20,7 @@ use crate::leader::io_stats::IoStats;
 use crate::leader::liveness::View;
 use crate::model::events::About;
 use crate::model::{Disk, FailureDomain, Pool, State, Volume, ZONE_LABEL};
-use crate::planner::placement::affinity::Sets;
+use crate::planner::placement::affinity::{Sets, lost_pin};
 use crate::planner::placement::zones;
 use crate::planner::{DiskView as _, placement};
 
@@ -374,6 +374,11 @@ fn judge_use(found: &mut Found<'_>, facts: &Facts<'_>, volume: &Volume) {
     let name = || volume_name(state, volume);
     let is_abandoned = view.lock_abandoned_for(volume).is_some();
     found.add(&rules::LOCKED, is_abandoned, name);
+    if let Some(node) = lost_pin(state, volume) {
+        found.add(&rules::PINNED_NODE_GONE, true, || {
+            format!("{} (node {node})", name())
+        });
+    }
     let consumers = &view.liveness.consumers;
     let is_unserved = consumers.unserved_share(view.now, volume.id).is_some();
     found.add(&rules::SHARE_UNSERVED, is_unserved, name);

@@ -221,6 +221,16 @@ pub const PUBLISH_REFUSED: Rule = Rule {
     action: "See the cause with `ashlar volume explain VOLUME`.",
 };
 
+pub const PINNED_NODE_GONE: Rule = Rule {
+    name: "AshlarPinnedNodeGone",
+    severity: "warning",
+    wait: Duration::from_secs(15 * 60),
+    impact: Degraded,
+    summary: "Volumes are pinned to a node that was deleted, so their pods cannot start",
+    action: "Bring the node back under its name, delete the claim and its volume, or recreate the \
+             PersistentVolume without its node affinity.",
+};
+
 pub const SHARE_UNSERVED: Rule = Rule {
     name: "AshlarShareUnserved",
     severity: "critical",
@@ -400,6 +410,7 @@ pub const ALL: &[&Rule] = &[
     &DEGRADED,
     &STUCK,
     &PUBLISH_REFUSED,
+    &PINNED_NODE_GONE,
     &SCHEDULE,
     &BACKUP_CORRUPT,
     &MIRROR_LAG,

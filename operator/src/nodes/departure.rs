@@ -121,6 +121,15 @@ pub async fn advance(
                 guard.complete(cx, name, template).await?;
             }
         }
+        // The approval was recorded, and the step that asked for it did not finish.
+        Step::Unguard
+            if facts.recorded == Some(Departure::Approved)
+                && facts.is_cordoned == Some(true)
+                && facts.stance == Some(Stance::Approached)
+                && !facts.is_overridden =>
+        {
+            approve(cx, name, &guard).await?;
+        }
         Step::Unguard => guard.remove(cx).await?,
         Step::Ask => return ask(cx, name, &guard, obstacle().await?).await,
         Step::Allow => {
@@ -157,36 +166,40 @@ async fn ask(
     }
     match cx.metadata.set_departure(name, Departure::Draining).await {
         Ok(verdict) if verdict.departure() == Departure::Approved => {
-            let (type_, note) = approval(name, &cx.metadata.volumes().await?);
-            guard.remove(cx).await?;
-            (cx.events).send(node_reference(name), type_, "DrainApproved", note);
-            tracing::info!(node = name, "approved a drain");
-            move_operator_off(cx, name).await?;
-            Ok(None)
+            approve(cx, name, guard).await.map(|()| None)
         }
         Ok(verdict) => Ok(Some(verdict.waits_for)),
         Err(error) => Ok(Some(error.to_string())),
     }
 }
 
+/// Lets an approved drain proceed. The event comes first, because the guard's absence ends the retries.
+async fn approve(cx: &Context, name: &str, guard: &Guard) -> anyhow::Result<()> {
+    let (type_, note) = approval(name, &cx.metadata.volumes().await?);
+    (cx.events).send(node_reference(name), type_, "DrainApproved", note);
+    guard.remove(cx).await?;
+    tracing::info!(node = name, "approved a drain");
+    move_operator_off(cx, name).await
+}
+
 /// The event of an approved drain, with the claims that the node's removal would lose (Y2).
 fn approval(node: &str, volumes: &[pb::Volume]) -> (EventType, String) {
-    let is_only_here =
-        |v: &&pb::Volume| v.replicas == 1 && pinned_node(&v.name, &v.labels) == Some(node);
+    let is_pinned = |v: &&pb::Volume| pinned_node(&v.name, &v.labels) == Some(node);
     let name = |v: &pb::Volume| {
         let id = VolumeId::from_slice(&v.volume_id).unwrap_or_default();
         let claim = claims::claim(id, |key| v.labels.get(key));
         claim.unwrap_or_else(|| v.name.clone())
     };
-    let pinned = Vec::from_iter(volumes.iter().filter(is_only_here).map(name));
+    let pinned = Vec::from_iter(volumes.iter().filter(is_pinned));
     if pinned.is_empty() {
         let note = "Every volume and the metadata can do without this node";
         return (EventType::Normal, note.to_owned());
     }
-    let (count, pinned) = (pinned.len(), pinned.join(", "));
+    let lost = pinned.iter().filter(|v| v.replicas == 1).count();
+    let claims = Vec::from_iter(pinned.into_iter().map(name)).join(", ");
     let note = format!(
-        "The node may reboot. Removing it or erasing its disks loses the only copy of {count} \
-         pinned volume(s), which are offline until it returns: {pinned}"
+        "The node may reboot. Removing it or erasing its disks loses the only copy of {lost} \
+         pinned volume(s). The pods of these claims run on no other node: {claims}"
     );
     (EventType::Warning, note)
 }

@@ -8,15 +8,26 @@ use std::collections::BTreeMap;
 use ashlar_proto::ids::{DiskId, NodeId};
 use ashlar_proto::unstable::affinity::{self, INSTANCE, SET};
 
-use crate::model::{Domain, State, Volume};
+use crate::model::{Departure, Domain, State, Volume};
+
+/// The name of the node that a volume is pinned to.
+fn pin<'a>(state: &State, volume: &'a Volume) -> Option<&'a str> {
+    let name = affinity::pinned_node(&volume.name, &volume.labels)?;
+    // A standby has its primary's labels, and a deleted volume has no pod.
+    (!volume.hidden && !state.mirrors().is_standby(volume.id)).then_some(name)
+}
 
 /// The node of a disk, if the volume is pinned to it.
 pub(crate) fn pinned_at(state: &State, volume: &Volume, disk: DiskId) -> Option<NodeId> {
-    let name = affinity::pinned_node(&volume.name, &volume.labels)?;
-    let node = state.node_by_name(name)?.id;
-    // A standby has its primary's labels, and a deleted volume has no pod.
-    let counts = !volume.hidden && !state.mirrors().is_standby(volume.id);
-    (counts && state.disk(disk)?.node == node).then_some(node)
+    let node = state.node_by_name(pin(state, volume)?)?.id;
+    (state.disk(disk)?.node == node).then_some(node)
+}
+
+/// The node that an unused volume is pinned to, if that was deleted or removed.
+pub(crate) fn lost_pin<'a>(state: &State, volume: &'a Volume) -> Option<&'a str> {
+    let name = pin(state, volume).filter(|_| volume.publications.is_empty())?;
+    let is_deleted = state.departures().get(name) == Some(&Departure::Deleted);
+    (is_deleted || state.node_by_name(name).is_none()).then_some(name)
 }
 
 /// The volumes of each set, with the disks that they are on or move to.

@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_proto::ids::{DiskId, PoolId, ReplicaState};
+use ashlar_proto::ids::{DiskId, NodeId, PoolId, ReplicaState};
 
 use super::affinity::{Rivals, Sets, pinned_at};
 use super::zones::{self, Zone, neighbors, zone_of};
@@ -382,19 +382,32 @@ impl<'a> Placer<'a> {
         groups: &[&Group],
         from: DiskId,
     ) -> Result<Vec<Candidate<'a>>, Refusal> {
+        self.fitting_near(volume, groups, from, None)
+    }
+
+    /// Likewise. The disks of the node `near`, which uses the volume, fit whatever else of its set they have.
+    pub(in crate::planner) fn fitting_near(
+        &mut self,
+        volume: &Volume,
+        groups: &[&Group],
+        from: DiskId,
+        near: Option<NodeId>,
+    ) -> Result<Vec<Candidate<'a>>, Refusal> {
         let bounds = self.bounds(volume, groups, from)?;
         self.offer(bounds.pool);
         let (pin, rivals) = (pinned_at(self.state, volume, from), self.rivals(volume));
         let domain = self.state.domain_of(bounds.pool.spec.failure_domain, from);
         let rivals_max = domain.map_or(0, |domain| rivals.count(&domain));
-        let keeps_affinity = |c: &&Candidate<'_>| {
-            pin.is_none_or(|node| node == c.disk.node) && rivals.count(&c.domain) <= rivals_max
-        };
         let disks = self.offered(&bounds).into_iter().flat_map(|o| &o.disks);
-        // Only a disk under pressure gives up a replica at the cost of a zone.
+        // Only a disk under pressure gives up a replica at the cost of a zone, or of its set.
         let is_urgent = disks
             .clone()
             .any(|c| c.disk.id == from && c.is_under_pressure(0, 0));
+        let keeps_affinity = |c: &&Candidate<'_>| {
+            let is_excused = is_urgent || near == Some(c.disk.node);
+            pin.is_none_or(|node| node == c.disk.node)
+                && (is_excused || rivals.count(&c.domain) <= rivals_max)
+        };
         let keeps_zones = !is_urgent && disks.clone().any(|c| c.zone.is_some());
         let (state, own) = (self.state, zone_of(self.state, from));
         let crowds = |zone| {

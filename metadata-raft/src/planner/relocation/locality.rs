@@ -78,7 +78,8 @@ fn nearer<'a>(
         if state.check_may_leave(volume, from).is_err() {
             continue;
         }
-        let Ok(fits) = placer.fitting(volume, &volume.groups_to_move(from), from) else {
+        let Ok(fits) = placer.fitting_near(volume, &volume.groups_to_move(from), from, Some(node))
+        else {
             continue;
         };
         // Without room for all of it it would have to leave again, for ever.

@@ -2,8 +2,8 @@
 //! (docs/internals/affinity.md, Y4).
 //!
 //! Invariants:
-//! - Each move goes to a domain with fewer of the set's other instances, and no optional move goes
-//!   to one with more. So moves terminate.
+//! - Each move goes to a domain with fewer of the set's other instances, and puts no disk under
+//!   pressure. Only such pressure, or its user, takes a volume to one with more. So moves terminate.
 //! - A volume does not leave the node that it is pinned to, or on which it is local.
 
 use ashlar_proto::ids::DiskId;
@@ -65,6 +65,7 @@ impl Round<'_> {
             is_free
                 && c.has_room(share)
                 && c.holds(bytes)
+                && !c.is_under_pressure(share, bytes)
                 && rivals.count(&c.domain) < here
                 && !spread::would_undo(volume, from, c.disk)
         });

@@ -66,6 +66,8 @@ pub fn run(release: &Release<'_>) {
     println!("  {commits} commits acknowledged, {found} found; 0 bytes rebuilt");
     assert!(found >= commits, "commits are lost");
 
+    the_runbook_unpins_a_volume(release);
+
     kubectl.finish(&format!("delete {CLUSTER}"));
     let retained = kubectl.items("persistentvolumes");
     for volume in retained
@@ -77,6 +79,21 @@ pub fn run(release: &Release<'_>) {
     }
     // The host's kernel would keep the devices.
     release.delete_workloads();
+}
+
+fn the_runbook_unpins_a_volume(release: &Release<'_>) {
+    let (cluster, kubectl) = (release.cluster, release.cluster.kubectl());
+    let claim = kubectl.get("pvc/db-1");
+    let volume = text(&claim["spec"]["volumeName"]);
+    let script = manual::examples("../runbooks/AshlarPinnedNodeGone.md", "sh").remove(0);
+    let mut shell = cluster.tool("sh");
+    shell.args(["-ec", &script.replace("NAME", volume)]);
+    process::run(shell.current_dir(cluster.path("")));
+    wait_until("the operator's label", || {
+        let shown = release.query(&format!("volume show {volume}"));
+        (shown["labels"]["ashlar.io/unpinned"] == "true").then_some(())
+    });
+    kubectl.wait_for("pvc/db-1", "/status/phase", "Bound");
 }
 
 /// Ends the load, also after a panic.

@@ -42,6 +42,8 @@ pub struct Options {
     pub faults: Vec<FaultKind>,
     /// The objects that a seed draws from.
     pub objects: Vec<ObjectKind>,
+    /// Whether all volumes form one anti-affinity set, which the nodes are too few for.
+    pub is_one_set: bool,
     /// A mutant to switch on.
     pub planted: Option<PlantedBug>,
     /// Lines to keep.
@@ -55,6 +57,7 @@ impl Default for Options {
         Self {
             faults: faults.filter(|kind| *kind != FaultKind::DrainTwo).collect(),
             objects: ObjectKind::value_variants().to_vec(),
+            is_one_set: false,
             planted: None,
             trace: Trace::Nothing,
         }
@@ -81,7 +84,10 @@ pub fn run(seed: u64, options: &Options) -> Report {
     let mut rng = Rng::new(seed);
     let plan = Plan::draw(&mut rng, options);
     let mut world = None;
-    let result = caught(|| execute(world.insert(World::new(&plan, options.trace, rng)?), &plan));
+    let result = caught(|| {
+        let world = world.insert(World::new(&plan, options.trace, rng)?);
+        execute(world, &plan, options.is_one_set)
+    });
     let (mut violations, trace) = world.map(World::into_output).unwrap_or_default();
     violations.extend(result.err());
     Report {
@@ -93,10 +99,13 @@ pub fn run(seed: u64, options: &Options) -> Report {
 }
 
 /// An error is a violation after which the run cannot go on.
-fn execute(world: &mut World, plan: &Plan) -> Result<(), String> {
+fn execute(world: &mut World, plan: &Plan, is_one_set: bool) -> Result<(), String> {
     world.cluster.tell(|| plan.to_string());
     objects::create_all(world, plan)?;
     status::check_healthy(world)?;
+    if is_one_set {
+        objects::join_one_set(world)?;
+    }
     for faults in &plan.episodes {
         for fault in faults {
             let pause_ms = world.cluster.rng.between(0, 2_000);
@@ -111,7 +120,7 @@ fn execute(world: &mut World, plan: &Plan) -> Result<(), String> {
             return Ok(());
         }
     }
-    if plan.is_harmless() {
+    if plan.is_harmless() && !is_one_set {
         status::check_healthy(world)?;
     }
     copies::check_replicas(world);

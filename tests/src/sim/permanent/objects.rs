@@ -6,6 +6,7 @@ use ashlar_proto::ids::{MirrorId, PointId, SnapshotId, SnapshotNumber, VolumeId}
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::rpc::metadata::advance_mirror_request::Step;
 use ashlar_proto::rpc::metadata::create_volume_request::Source;
+use ashlar_proto::unstable::affinity;
 use nbd_client::engine::{ClientError, SnapshotSource};
 
 use super::clients::Mode;
@@ -72,6 +73,24 @@ pub(super) fn create_all(world: &mut World, plan: &Plan) -> Result<(), String> {
     for (number, &(kind, replicas)) in plan.objects.iter().enumerate() {
         let name = format!("{kind:?}-{number}").to_lowercase();
         create(world, kind, name, replicas)?;
+    }
+    Ok(())
+}
+
+/// Puts the visible volumes into one anti-affinity set.
+pub(super) fn join_one_set(world: &mut World) -> Result<(), String> {
+    let volumes: Vec<VolumeId> = world.with_state(|state| {
+        let visible = state.volumes().filter(|volume| !volume.hidden);
+        visible.map(|volume| volume.id).collect()
+    });
+    for volume in volumes {
+        let request = pb::SetVolumeLabelsRequest {
+            request_id: request_id(),
+            volume_id: volume.to_vec(),
+            set: [(affinity::SET.to_owned(), "set".to_owned())].into(),
+            remove: Vec::new(),
+        };
+        world.operate("label", rpc!(world.link, set_volume_labels, request))?;
     }
     Ok(())
 }

@@ -6,7 +6,9 @@ use std::time::Duration;
 use ashlar_platform::grpc::{ConnectOptions, FailoverClient, RetryPolicy};
 use ashlar_platform::os::random::request_id;
 use ashlar_proto::rpc::metadata::{self as pb, Departure};
+use ashlar_tests::e2e::csi::{self, Driver};
 use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, NbdClient, wait_until};
+use csi_driver::{rpc, topology};
 
 const LIMIT: Duration = Duration::from_secs(120);
 const BLOCKS: u64 = 256;
@@ -211,6 +213,33 @@ fn a_replica_is_replaced_although_no_leader_lasts_for_the_replacement_time() {
     check(&c, "data");
 }
 
+fn create_pinned(cluster: &Cluster, volume: &str, node: &str) {
+    let driver = Driver::controller_only(cluster, "csi");
+    let class = [("replicas", "1"), ("placement", "pinned")];
+    let mut request = csi::create(volume, 16 << 20, &class);
+    let only = vec![rpc::Topology {
+        segments: topology::segments(node, None),
+    }];
+    request.accessibility_requirements = Some(rpc::TopologyRequirement {
+        requisite: Vec::new(),
+        preferred: only.clone(),
+    });
+    let call = async { driver.controller().create_volume(request).await };
+    let created = tokio::runtime::Runtime::new().unwrap().block_on(call);
+    assert_eq!(
+        created
+            .unwrap()
+            .into_inner()
+            .volume
+            .unwrap()
+            .accessible_topology,
+        only
+    );
+    attached(cluster, volume, |nbd, block| {
+        nbd.write_stamp(block, 7).unwrap()
+    });
+}
+
 fn conditions(cluster: &Cluster) -> String {
     cluster.json(&["cluster", "status"])["conditions"].to_string()
 }
@@ -222,16 +251,11 @@ fn a_pinned_volume_stays_through_a_drain_and_a_set_keeps_apart() {
     others
         .iter()
         .for_each(|node| drop(set(&c, node, Departure::Cordoned)));
+    create(&c, "free", "16MiB", 1);
+    create_pinned(&c, "pinned", "node-1");
     for volume in ["pinned", "free"] {
-        create(&c, volume, "16MiB", 1);
         c.ok(&["volume", "label", volume, "ashlar.io/anti-affinity=db"]);
     }
-    let pin = [
-        "csi.ashlar.io/name=pinned",
-        "csi.ashlar.io/pinnedNode=node-1",
-        "csi.ashlar.io/placement=local",
-    ];
-    c.ok(&[&["volume", "label", "pinned"][..], &pin].concat());
     wait_until("the condition", LIMIT, || {
         conditions(&c)
             .contains("AshlarVolumesColocated")
@@ -259,4 +283,11 @@ fn a_pinned_volume_stays_through_a_drain_and_a_set_keeps_apart() {
     check(&c, "third");
     daemon(&c, "start", "node-1");
     check(&c, "pinned");
+
+    let is_reported = || conditions(&c).contains("AshlarPinnedNodeGone");
+    assert!(!is_reported());
+    set(&c, "node-1", Departure::Deleted);
+    wait_until("the condition", LIMIT, || is_reported().then_some(()));
+    c.ok(&["volume", "label", "pinned", "ashlar.io/unpinned=true"]);
+    wait_until("its end", LIMIT, || (!is_reported()).then_some(()));
 }

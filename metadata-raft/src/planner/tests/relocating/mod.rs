@@ -5,6 +5,7 @@ pub(super) mod clones;
 pub(super) mod drain_and_rebalance;
 mod families;
 mod last_replica;
+mod sets;
 mod splits;
 pub(super) mod tiers;
 mod zones;
