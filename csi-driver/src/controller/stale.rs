@@ -16,6 +16,7 @@ use ashlar_proto::rpc::metadata as pb;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kube::Resource as _;
+use sha2::{Digest as _, Sha256};
 
 use super::{ControllerService, published_nodes};
 use crate::error::Result;
@@ -65,19 +66,26 @@ fn volume_of(
     (attachment.spec.attacher == driver_name).then(|| handles.get(name?).copied())
 }
 
+/// The name that Kubernetes gives a VolumeAttachment.
+fn attachment_name(volume: VolumeId, driver_name: &str, node: &str) -> String {
+    let digest = Sha256::digest(format!("{volume}{driver_name}{node}"));
+    format!("csi-{}", hex::encode(digest))
+}
+
 /// The objects of this driver.
 struct Objects<'a> {
     volumes: BTreeMap<VolumeId, Vec<&'a PersistentVolume>>,
     attached: BTreeSet<(VolumeId, &'a str)>,
     /// Volumes with an attachment that is not complete.
     awaited: BTreeSet<VolumeId>,
-    /// Nodes with an attachment that could be of any volume.
-    doubtful: BTreeSet<&'a str>,
+    /// The nodes and names of attachments whose PersistentVolume is unknown.
+    orphans: Vec<(&'a str, &'a str)>,
+    driver_name: &'a str,
 }
 
 impl<'a> Objects<'a> {
     fn new(
-        driver_name: &str,
+        driver_name: &'a str,
         volumes: impl Iterator<Item = &'a PersistentVolume>,
         attachments: impl Iterator<Item = &'a VolumeAttachment>,
     ) -> Self {
@@ -92,13 +100,14 @@ impl<'a> Objects<'a> {
             volumes: by_id,
             attached: BTreeSet::new(),
             awaited: BTreeSet::new(),
-            doubtful: BTreeSet::new(),
+            orphans: Vec::new(),
+            driver_name,
         };
         for attachment in attachments {
             let node = attachment.spec.node_name.as_str();
             match volume_of(attachment, &handles, driver_name) {
                 None => {}
-                Some(None) => drop(objects.doubtful.insert(node)),
+                Some(None) => objects.orphans.push((node, name_of(attachment))),
                 Some(Some(id)) => {
                     objects.attached.insert((id, node));
                     let is_attached = attachment.status.as_ref().is_some_and(|s| s.attached);
@@ -112,9 +121,13 @@ impl<'a> Objects<'a> {
     }
 
     fn lacks_attachment(&self, volume: VolumeId, node: &str) -> bool {
+        let may_be_its = |&(on, name): &(&str, &str)| {
+            let its = attachment_name(volume, self.driver_name, node);
+            on == node && (name == its || name.len() != its.len())
+        };
         self.volumes.contains_key(&volume)
             && !self.attached.contains(&(volume, node))
-            && !self.doubtful.contains(node)
+            && !self.orphans.iter().any(may_be_its)
     }
 
     fn is_wanted(&self, volume: VolumeId) -> bool {
@@ -299,6 +312,13 @@ mod tests {
             !objects.lacks_attachment(foreign, "d") && !objects.lacks_attachment(unlisted, "d")
         );
         assert!(!objects.is_wanted(ours));
+
+        for (of, is_suspect) in [(ours, false), (unlisted, true)] {
+            let mut orphan = attachment(("deleted", "c"));
+            orphan.metadata.name = Some(attachment_name(of, "ours", "c"));
+            let objects = Objects::new("ours", volumes.iter(), std::iter::once(&orphan));
+            assert_eq!(objects.lacks_attachment(ours, "c"), is_suspect);
+        }
     }
 
     #[test]

@@ -168,9 +168,21 @@ impl Ground {
     ) -> Result<Option<String>> {
         let nodes = self.order(share, volume);
         for node in nodes.iter().take(NODES_ASKED_MAX) {
-            if self.standing(shares, node).await? == Standing::Schedulable {
-                return Ok(Some(node.clone()));
+            if self.standing(shares, node).await? != Standing::Schedulable {
+                continue;
             }
+            // Servers have failed on every schedulable node, so the tainted ones take their turns.
+            let failed = share.record.avoided(unix_ms());
+            let has_failed = share.record.failed.contains_key(node) && failed.contains_key(node);
+            let older = nodes
+                .iter()
+                .filter(|n| has_failed && failed.get(*n) < failed.get(node));
+            for other in older.take(NODES_ASKED_MAX) {
+                if self.standing(shares, other).await? == Standing::Tainted {
+                    return Ok(Some(other.clone()));
+                }
+            }
+            return Ok(Some(node.clone()));
         }
         if nodes.iter().all(|node| self.refused.contains_key(node)) {
             let (users, others): (Vec<_>, Vec<_>) =
