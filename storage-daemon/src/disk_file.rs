@@ -5,7 +5,6 @@
 //! - A disk joins a cluster at its first registration and never changes it.
 //! - The disk secret is written once, at format time.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -155,9 +154,15 @@ fn edges(disk: &DiskFile) -> std::io::Result<[Bytes; 2]> {
 /// Whether every sector at both edges of a disk looks random. The header of any format has padding
 /// or repeated bytes.
 pub(crate) fn looks_random(path: &Path) -> bool {
-    // 512 random bytes have 221 distinct values, with a standard deviation of 4.5.
-    const DISTINCT_MIN: usize = 180;
-    let is_random = |sector: &[u8]| BTreeSet::from_iter(sector).len() >= DISTINCT_MIN;
+    // A value occurs twice in 512 random bytes, and more often than this on one disk in a billion.
+    const REPEATS_MAX: u16 = 22;
+    let is_random = |sector: &[u8]| {
+        let mut counts = [0; 256];
+        sector
+            .iter()
+            .for_each(|&byte| counts[usize::from(byte)] += 1);
+        counts.iter().all(|&count| count <= REPEATS_MAX)
+    };
     let disk = DiskFile::open(path, OpenOptions::inspect()).ok();
     let edges = disk.and_then(|disk| edges(&disk).ok());
     edges.is_some_and(|edges| edges.iter().all(|edge| edge.chunks(512).all(is_random)))

@@ -120,7 +120,7 @@ mod tests {
             ..Rescan::new(pattern(), Vec::new()).unwrap()
         });
         std::fs::write(root.join("new"), &bytes).unwrap();
-        bytes[4096..4300].fill(0);
+        bytes[4096..4128].fill(0);
         std::fs::write(root.join("header"), &bytes).unwrap();
         let [cautious, bold] = rescans.each_mut().map(|rescan| {
             rescan.scan().unwrap();

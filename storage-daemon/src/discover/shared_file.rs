@@ -69,7 +69,9 @@ pub(crate) fn grow(request: &AddDiskRequest) -> std::io::Result<Option<u64>> {
     let file = File::options().write(true).open(&request.path)?;
     let (about, space) = (file.metadata()?, rustix::fs::fstatvfs(&file)?.into());
     let size = about.len();
-    let Some(grown) = refit(space, size, request).filter(|_| about.is_file()) else {
+    // ZFS accepts fallocate, but reserves nothing.
+    let taken = size.min(about.blocks() * 512);
+    let Some(grown) = refit(space, size, taken, request).filter(|_| about.is_file()) else {
         return Ok(None);
     };
     // The size changes last, so that the disk never uses space that is not allocated.
@@ -80,11 +82,11 @@ pub(crate) fn grow(request: &AddDiskRequest) -> std::io::Result<Option<u64>> {
 }
 
 /// The size that [`fit`] would give if the file, and its peers' files of about that size, did not
-/// exist. `None` unless that is a tenth more, or the limit.
-fn refit(space: Space, size: u64, request: &AddDiskRequest) -> Option<u64> {
+/// exist. Each has `taken` bytes from the free space. `None` unless that is a tenth more, or the limit.
+fn refit(space: Space, size: u64, taken: u64, request: &AddDiskRequest) -> Option<u64> {
     let files = 1 + u64::from(request.peers_with_file);
     let nodes = files + u64::from(request.peers_without_file);
-    let share = spare(space, request).saturating_add(files.saturating_mul(size)) / (2 * nodes);
+    let share = spare(space, request).saturating_add(files.saturating_mul(taken)) / (2 * nodes);
     let grown = match request.size_bytes {
         most @ 1.. if most <= share => most,
         _ if share >= size + size / 10 => share,
@@ -151,7 +153,8 @@ mod tests {
                 peers_with_file,
                 ..Default::default()
             };
-            refit(with_free(free * GIB), size * GIB, &request).map(|bytes| bytes / GIB)
+            let (space, size) = (with_free(free * GIB), size * GIB);
+            refit(space, size, size, &request).map(|bytes| bytes / GIB)
         };
         assert_eq!(grown(55, 30, 0, 0), None, "as it was created");
         assert_eq!(grown(55, 10, 0, 2), None);
@@ -162,6 +165,16 @@ mod tests {
         assert_eq!(grown(75, 10, 5 * GIB, 0), None, "it never shrinks");
         assert_eq!(grown(75, 20, 21 * GIB, 0), Some(21));
         assert_eq!(grown(10, 10, 0, 0), None);
+        let unreserved = refit(
+            with_free(100 * GIB),
+            50 * GIB,
+            0,
+            &AddDiskRequest::default(),
+        );
+        assert_eq!(
+            unreserved, None,
+            "it has its half, although that is still free"
+        );
     }
 
     /// The files of `nodes` nodes in turn, of which `known` exist from the start.
