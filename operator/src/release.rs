@@ -91,7 +91,10 @@ fn reinstated(record: &[u8], has_deployed: bool) -> anyhow::Result<(&'static str
     let compressed = STANDARD.decode(record)?;
     let mut release: Value = serde_json::from_reader(GzDecoder::new(compressed.as_slice()))?;
     let has_failed = |hook: &Value| {
-        hook["last_run"]["phase"] == "Failed" && hook["events"] != json!(["pre-delete"])
+        let (phase, event) = (&hook["last_run"]["phase"], &hook["events"][0]);
+        // An install that timed out under `--wait` has not run its hook.
+        (phase == "Failed" && event != "pre-delete")
+            || (phase != "Succeeded" && event == "post-install")
     };
     let mut hooks = release["hooks"].as_array().into_iter().flatten();
     let status = match has_deployed || hooks.any(has_failed) {
@@ -133,16 +136,18 @@ mod tests {
 
     #[test]
     fn a_failed_revision_stays_failed() {
-        let status = |event: &str, has_deployed| {
-            let hook = json!({ "events": [event], "last_run": { "phase": "Failed" } });
+        let status = |event: &str, phase: &str, has_deployed| {
+            let hook = json!({ "events": [event], "last_run": { "phase": phase } });
             let release = json!({ "info": {}, "hooks": [hook] }).to_string();
             let mut encoder = GzEncoder::new(Vec::new(), flate2::Compression::fast());
             encoder.write_all(release.as_bytes()).unwrap();
             let record = STANDARD.encode(encoder.finish().unwrap());
             reinstated(record.as_bytes(), has_deployed).unwrap().0
         };
-        assert_eq!(status("pre-delete", false), "deployed");
-        assert_eq!(status("pre-delete", true), "failed");
-        assert_eq!(status("post-install", false), "failed");
+        assert_eq!(status("pre-delete", "Failed", false), "deployed");
+        assert_eq!(status("pre-delete", "Failed", true), "failed");
+        assert_eq!(status("post-install", "Succeeded", false), "deployed");
+        assert_eq!(status("post-install", "Failed", false), "failed");
+        assert_eq!(status("post-install", "", false), "failed");
     }
 }

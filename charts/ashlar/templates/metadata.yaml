@@ -98,6 +98,7 @@ spec:
           image: {{ include "ashlar.image" (list . "daemons") }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: [/bin/sh, -c, "chown 65532:65532 /var/lib/ashlar/metadata || true"]
+          resources: {{ include "ashlar.auxiliaryResources" (list . "1m" "16Mi") }}
           securityContext:
             runAsUser: 0
             allowPrivilegeEscalation: false
