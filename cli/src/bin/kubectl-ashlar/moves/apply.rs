@@ -50,7 +50,11 @@ pub fn run(cluster: &Cluster<'_>, options: &Options, plan: &Plan) -> Result<()> 
     for item in &plan.items {
         match begin(cluster, item) {
             Ok(()) => _ = running.insert(item.record.key(), (item, Progress::default())),
-            Err(error) => failures.push(format!("{}: {}", item.record.key(), error.message)),
+            Err(error) => failures.push(format!(
+                "{} was not moved; if another command has begun that, run this one again to join it: {}",
+                item.record.key(),
+                error.message
+            )),
         }
     }
     let namespaces = BTreeSet::from_iter(plan.items.iter().map(|i| namespace(&i.record.claim)));

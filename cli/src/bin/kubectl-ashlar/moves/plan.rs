@@ -64,6 +64,7 @@ impl Options {
 
 impl Plan {
     pub fn new(cluster: &Cluster<'_>, options: &Options, view: &View) -> Result<Self> {
+        check_names(cluster, options, view)?;
         let mut plan = Self::default();
         let mut known = BTreeSet::from_iter(view.claims.iter().map(key));
         let mut unfinished = BTreeSet::new();
@@ -291,6 +292,23 @@ impl Plan {
         }
         Ok(())
     }
+}
+
+fn check_names(cluster: &Cluster<'_>, options: &Options, view: &View) -> Result<()> {
+    if let Some(node) = &options.node
+        && !cluster.names("nodes")?.contains(node)
+    {
+        return Err(CliError::not_found(format!("there is no node {node}")));
+    }
+    if let Some(from) = &options.from_class
+        && !(view.volumes.iter()).any(|volume| Settings::of(volume).class == *from)
+        && !cluster.names("storageclasses")?.contains(from)
+    {
+        return Err(CliError::not_found(format!(
+            "there is no StorageClass {from}"
+        )));
+    }
+    Ok(())
 }
 
 fn check_claim(options: &Options, claim: &Value) -> std::result::Result<(), &'static str> {

@@ -229,13 +229,8 @@ impl<'a> Move<'a> {
         }
         if let Some(claim) = self.temporary_claim() {
             let copy = self.view.volume_of(claim);
-            let is_waste = |copy: &&Value| {
-                matches!(outcome, Outcome::Old(_)) && annotation(copy, HELD).is_some()
-            };
-            return match copy.filter(is_waste) {
-                Some(copy) => Step::Patch(copy, Settings::of(copy).release()),
-                None => remove(claim),
-            };
+            let waste = copy.filter(|_| matches!(outcome, Outcome::Old(_)));
+            return waste.and_then(discard).unwrap_or_else(|| remove(claim));
         }
         let winner = match outcome {
             Outcome::Old(_) => self.old,
@@ -367,6 +362,17 @@ impl<'a> Move<'a> {
         annotations[RECORD] = Value::Null;
         Step::Patch(winner, patch)
     }
+}
+
+/// Makes an unused copy go with its claim, also under `Retain`. Nothing deletes a static volume.
+fn discard(copy: &Value) -> Option<Step<'_>> {
+    let mut settings = Settings::of(copy);
+    if annotation(copy, "pv.kubernetes.io/provisioned-by").is_some() {
+        "Delete".clone_into(&mut settings.policy);
+    }
+    let policy = text(&copy["spec"]["persistentVolumeReclaimPolicy"]);
+    let is_due = annotation(copy, HELD).is_some() || policy != settings.policy;
+    is_due.then(|| Step::Patch(copy, settings.release()))
 }
 
 /// Deletes an object, and waits until it is gone.
@@ -517,6 +523,20 @@ mod tests {
         let claim = Record::of(&patch).unwrap().unwrap().claim;
         let kept = json!([{ "kind": "Cluster" }]);
         assert_eq!(claim["metadata"]["ownerReferences"], kept);
+    }
+
+    #[test]
+    fn a_cancelled_copy_is_deleted_although_its_class_retains_volumes() {
+        let (mut view, old) = (fenced(), || Some(Outcome::Old(String::new())));
+        view.pods.clear();
+        view.volumes[1]["metadata"]["annotations"]["pv.kubernetes.io/provisioned-by"] = json!("a");
+        view.volumes[1]["spec"]["persistentVolumeReclaimPolicy"] = json!("Retain");
+        let Step::Patch(_, patch) = next(&view, old()) else {
+            panic!()
+        };
+        assert_eq!(patch["spec"]["persistentVolumeReclaimPolicy"], "Delete");
+        view.volumes[1]["spec"] = patch["spec"].clone();
+        assert!(matches!(next(&view, old()), Step::Delete(claim) if name(claim) == "copy"));
     }
 
     #[test]
