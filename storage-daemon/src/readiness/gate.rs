@@ -9,6 +9,7 @@
 //! - A ready daemon stays ready. Kubernetes replaces all unready pods of an outdated DaemonSet at
 //!   once, so a fault that made several nodes unready would otherwise restart them together.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -25,6 +26,9 @@ pub(super) struct LocalDisk {
     pub(super) incarnation: u64,
     pub(super) failure: Option<String>,
 }
+
+/// The ids of the disk and the volume of each local replica that is not suspect (R1).
+pub(super) type Confirmed = BTreeSet<(Vec<u8>, Vec<u8>)>;
 
 /// The problems found by one probe.
 #[derive(Default, Debug)]
@@ -98,7 +102,12 @@ impl Findings {
     }
 
     /// Looks for replicas of `volume` on `disks` that the volume needs for full redundancy.
-    pub(super) fn check_volume(&mut self, volume: &pb::Volume, disks: &[pb::Disk]) {
+    pub(super) fn check_volume(
+        &mut self,
+        volume: &pb::Volume,
+        disks: &[pb::Disk],
+        confirmed: &Confirmed,
+    ) {
         let has_primary = volume.holder.is_some() && !volume.holder_absent;
         let is_open = has_primary || volume.carer.is_some();
         let is_in_sync = |replica: &pb::Replica| replica.state() == pb::ReplicaState::InSync;
@@ -120,8 +129,10 @@ impl Findings {
                 } else if is_in_sync(replica)
                     && has_primary
                     && ![0, disk.incarnation].contains(&replica.incarnation)
+                    && !confirmed.contains(&(disk.disk_id.clone(), volume.volume_id.clone()))
                 {
-                    // The disk may have lost writes, and the primary has not noticed yet (R5).
+                    // The disk may have lost writes, and the primary has not noticed yet (R5). Only
+                    // the store can tell, because a reconciliation records no incarnation.
                     self.add(false, || {
                         format!("the primary of volume {name} has not checked its replica yet")
                     });
@@ -239,7 +250,7 @@ mod tests {
     fn of_volumes(volumes: &[pb::Volume]) -> Findings {
         let mut findings = Findings::default();
         for volume in volumes {
-            findings.check_volume(volume, &[registered(0, 1)]);
+            findings.check_volume(volume, &[registered(0, 1)], &Confirmed::new());
         }
         findings
     }

@@ -17,8 +17,9 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixListener;
 use tonic::Status;
 
-use self::gate::{Findings, Gate, LocalDisk};
-use crate::daemon::Daemon;
+use self::gate::{Confirmed, Findings, Gate, LocalDisk};
+use crate::daemon::{Daemon, DiskReport};
+use crate::engine::{AdminReply, AdminRequest};
 
 /// Time for the daemon to collect the state of its disks and replicas.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
@@ -111,6 +112,7 @@ async fn collect(daemon: &Daemon) -> Result<Findings, Status> {
         let reason = "a disk is being opened or does not respond";
         return Ok(Findings::blocked(reason.to_owned()));
     }
+    let confirmed = confirmed_replicas(daemon, &reports).await;
     let local = reports.into_iter().map(|report| LocalDisk {
         id: report.disk.to_vec(),
         path: report.path,
@@ -138,7 +140,7 @@ async fn collect(daemon: &Daemon) -> Result<Findings, Status> {
         });
         let page = list_volumes.await?;
         for volume in &page.volumes {
-            findings.check_volume(volume, &disks);
+            findings.check_volume(volume, &disks, &confirmed);
         }
         page_token = page.next_page_token;
         if page_token.is_empty() {
@@ -146,4 +148,17 @@ async fn collect(daemon: &Daemon) -> Result<Findings, Status> {
         }
     }
     Ok(findings)
+}
+
+/// A disk that does not respond has none.
+async fn confirmed_replicas(daemon: &Daemon, reports: &[DiskReport]) -> Confirmed {
+    let mut confirmed = Confirmed::new();
+    for report in reports.iter().filter(|report| report.failure.is_none()) {
+        let reply = daemon.admin(report.disk, AdminRequest::ListReplicas).await;
+        if let Ok(AdminReply::Replicas(replicas)) = reply {
+            let sound = replicas.iter().filter(|replica| !replica.info.suspect);
+            confirmed.extend(sound.map(|r| (report.disk.to_vec(), r.info.volume.to_vec())));
+        }
+    }
+    confirmed
 }

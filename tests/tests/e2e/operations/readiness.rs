@@ -139,7 +139,7 @@ impl<'a> StoragePod<'a> {
         cluster.dir().join("disks/daemon-1-disk-1.img")
     }
 
-    /// The wait is zero: whatever keeps this pod unready does so without a time limit.
+    /// Unless `arguments` set a wait, whatever keeps this pod unready does so without a time limit.
     fn start(cluster: &'a Cluster, arguments: &[&str]) -> Self {
         let storage_daemon = |subcommand| {
             let mut command = cluster.command(&binary("storage-daemon"));
@@ -159,12 +159,8 @@ impl<'a> StoragePod<'a> {
         )
         .unwrap();
         let mut serve = storage_daemon("serve");
-        serve.args([
-            "--metadata",
-            &cluster.metadata(),
-            "--node-name=node-1",
-            "--resync-wait=0",
-        ]);
+        serve.args(["--metadata", &cluster.metadata(), "--node-name=node-1"]);
+        serve.env("ASHLAR_RESYNC_WAIT", "0");
         serve
             .arg("--ready-socket")
             .arg(cluster.scratch("ready.sock"));
@@ -250,6 +246,28 @@ fn a_live_node_with_a_rebuilding_replica_is_not_ready() {
     // Readiness is latched, or an outage would let Kubernetes replace all pods at once.
     cluster.ok(&["dev", "kill", "metadata-1"]);
     pod.ready().unwrap();
+}
+
+#[test]
+fn a_node_is_ready_once_its_volumes_have_reconciled_after_a_power_loss() {
+    let cluster = small_cluster(1, 1, true);
+    cluster.volume("open", "64MiB", 1);
+    cluster.volume("closed", "64MiB", 1);
+    let open = Export::start(&cluster, "open");
+    let mut client = NbdClient::connect_unix(open.socket(), "open").unwrap();
+    client.write(0, &[7; 4096]).unwrap();
+    assert!(Export::start(&cluster, "closed").stop().success());
+    let disk = || cluster.json(&["disk", "list"])[0].clone();
+    let before = disk();
+
+    cluster.ok(&["dev", "kill", "daemon-1"]);
+    // Another note of a disk failure counts as another boot.
+    let note = format!("daemon-1/failed-{}", before["id"].as_str().unwrap());
+    fs::write(cluster.dir().join(note), [1; 16]).unwrap();
+    let pod = StoragePod::start(&cluster, &["--resync-wait=3600"]);
+    let _reopened = Export::start(&cluster, "closed");
+    pod.wait_ready();
+    assert_ne!(disk()["incarnation"], before["incarnation"]);
 }
 
 #[test]
