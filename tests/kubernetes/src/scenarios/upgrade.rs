@@ -86,7 +86,12 @@ fn assert_all_run(release: &Release<'_>, version: &str) {
         let mut containers = pods.iter().flat_map(|pod| list(&pod["spec"]["containers"]));
         containers.all(is_current).then_some(())
     });
-    let status = release.query("cluster status");
+    // A member that responds late has no release.
+    let status = process::wait_until("the members' releases", || {
+        let status = release.query("cluster status");
+        let is_known = list(&status["members"]).iter().all(|m| m["release"] != "");
+        is_known.then_some(status)
+    });
     let releases = list(&status["members"]).iter().map(|m| text(&m["release"]));
     assert_eq!(releases.collect::<Vec<_>>(), [version; 3], "{status}");
 }
