@@ -17,6 +17,7 @@ CHART, VERSION, RENDERED = sys.argv[1:]
 GROUPS = {
     "/api/v1": {"configmaps": "ConfigMap", "secrets": "Secret", "services": "Service", "persistentvolumeclaims": "PersistentVolumeClaim"},
     "/apis/apps/v1": {"daemonsets": "DaemonSet", "deployments": "Deployment", "statefulsets": "StatefulSet"},
+    "/apis/storage.k8s.io/v1": {"csistoragecapacities": "CSIStorageCapacity"},
 }
 SCRIPTS = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "ashlar-scripts"}, "data": {"storage.sh": "exit 0\n"}}
 SHARE = {"metadata": {"name": "ashlar-share-a", "labels": {"csi.ashlar.io/share": "csi.ashlar.io"}}}
@@ -47,7 +48,7 @@ def installed():
             yield {**document, "status": {"currentNumberScheduled": 3}}
 
 
-objects = {"secrets": [], "services": [], "daemonsets": list(installed())}
+objects = {"secrets": [], "services": [], "csistoragecapacities": [], "daemonsets": list(installed())}
 controller_arguments: list[str] = []
 ca_labels: dict[str, str] = {}
 
