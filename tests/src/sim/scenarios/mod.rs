@@ -21,6 +21,9 @@ pub(super) mod read_only;
 pub(super) mod replica_count;
 #[cfg(test)]
 #[expect(clippy::unwrap_used, reason = "tests")]
+mod resends;
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
 mod returning_replicas;
 pub(super) mod reverts;
 pub(super) mod rollbacks;
