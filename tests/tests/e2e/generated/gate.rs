@@ -14,10 +14,40 @@ use rustix::process::{Pid, Signal, kill_process};
 
 const POLL: Duration = Duration::from_millis(10);
 const RUN_LIMIT: Duration = Duration::from_secs(180);
-/// HTTP/2: the client's preface, a frame's header, and the frame that begins a call.
+/// A held request may be a long poll, whose response is not worth waiting for.
+const RESPONSE_LIMIT: Duration = Duration::from_secs(10);
 const PREFACE_BYTES: usize = 24;
-const HEADER_BYTES: usize = 9;
-const HEADERS: u8 = 1;
+
+/// An HTTP/2 frame, with its header.
+struct Frame(Vec<u8>);
+
+impl Frame {
+    const HEADER_BYTES: usize = 9;
+    const DATA: u8 = 0;
+    const HEADERS: u8 = 1;
+    const END_STREAM: u8 = 1;
+
+    fn read(from: &mut TcpStream) -> io::Result<Self> {
+        let mut bytes = vec![0; Self::HEADER_BYTES];
+        from.read_exact(&mut bytes)?;
+        let length = u32::from_be_bytes([0, bytes[0], bytes[1], bytes[2]]);
+        bytes.resize(Self::HEADER_BYTES + length as usize, 0);
+        from.read_exact(&mut bytes[Self::HEADER_BYTES..])?;
+        Ok(Self(bytes))
+    }
+
+    fn stream(&self) -> u32 {
+        u32::from_be_bytes(self.0[5..9].try_into().unwrap())
+    }
+
+    fn has_message(&self) -> bool {
+        [Self::DATA, Self::HEADERS].contains(&self.0[3])
+    }
+
+    fn ends_message(&self) -> bool {
+        self.has_message() && self.0[4] & Self::END_STREAM != 0
+    }
+}
 
 /// Where a process is stopped.
 #[derive(Clone, Copy, Debug)]
@@ -35,6 +65,8 @@ struct Gate {
     process: OnceLock<Pid>,
     calls: AtomicU32,
     has_stopped: AtomicBool,
+    /// The member has not responded to the held request.
+    is_pending: AtomicBool,
     /// Set before the process is reaped, after which its id may be another's.
     is_open: std::sync::Mutex<bool>,
 }
@@ -52,11 +84,22 @@ impl Gate {
         }
     }
 
-    fn on_call(self: &Arc<Self>) {
+    /// Waits until the held request, if any, has taken effect.
+    fn await_response(&self) {
+        let began = Instant::now();
+        while self.is_pending.load(SeqCst) && began.elapsed() < RESPONSE_LIMIT {
+            sleep(POLL);
+        }
+    }
+
+    /// `hold` runs before a request is held.
+    fn on_call(self: &Arc<Self>, hold: impl FnOnce()) {
         let call = self.calls.fetch_add(1, SeqCst);
         match self.stop.filter(|stop| stop.call == call).map(|s| s.after) {
             None => {}
             Some(None) => {
+                hold();
+                self.is_pending.store(true, SeqCst);
                 self.stop_process();
                 while !self.is_open() {
                     sleep(POLL);
@@ -73,25 +116,41 @@ impl Gate {
         let mut server = TcpStream::connect(member)?;
         server.set_nodelay(true).and(client.set_nodelay(true))?;
         let (mut from, mut to) = (server.try_clone()?, client.try_clone()?);
-        spawn(move || io::copy(&mut from, &mut to));
+        let held = Arc::new(OnceLock::new());
+        let (gate, awaited) = (Arc::clone(self), Arc::clone(&held));
+        spawn(move || {
+            while let Ok(frame) = Frame::read(&mut from) {
+                if frame.ends_message() && awaited.get() == Some(&frame.stream()) {
+                    gate.is_pending.store(false, SeqCst);
+                }
+                // The client may be dead.
+                let _ = to.write_all(&frame.0);
+            }
+        });
         let mut frames = || -> io::Result<()> {
-            let mut frame = vec![0; PREFACE_BYTES];
-            client.read_exact(&mut frame)?;
+            let (mut unsent, mut is_partial) = (vec![0; PREFACE_BYTES], false);
+            client.read_exact(&mut unsent)?;
             loop {
-                server.write_all(&frame)?;
-                frame.resize(HEADER_BYTES, 0);
-                client.read_exact(&mut frame)?;
-                let length = u32::from_be_bytes([0, frame[0], frame[1], frame[2]]);
-                frame.resize(HEADER_BYTES + length as usize, 0);
-                client.read_exact(&mut frame[HEADER_BYTES..])?;
-                if frame[3] == HEADERS {
-                    self.on_call();
+                // A process that is stopped amid a request and then killed would never complete it.
+                if !is_partial {
+                    server.write_all(&std::mem::take(&mut unsent))?;
+                }
+                let frame = Frame::read(&mut client)?;
+                unsent.extend(&frame.0);
+                if frame.stream() != 0 {
+                    is_partial = frame.has_message() && !frame.ends_message();
+                }
+                if frame.ends_message() {
+                    self.on_call(|| held.set(frame.stream()).unwrap());
                 }
             }
         };
         let ended = frames();
         // The member cancels a request whose connection closes at once.
         sleep(20 * POLL);
+        if held.get().is_some() {
+            self.await_response();
+        }
         server.shutdown(Shutdown::Both).and(ended)
     }
 
@@ -179,7 +238,11 @@ impl Gated {
             kill_process(Pid::from_child(&self.child), signal).unwrap();
         }
         *self.gate.is_open.lock().unwrap() = true;
-        self.wait()
+        let progress = self.wait();
+        if progress == Progress::Killed {
+            self.gate.await_response();
+        }
+        progress
     }
 
     pub fn calls(&self) -> u32 {
