@@ -257,7 +257,7 @@ fn check_final_passes(output: &str) {
     );
 }
 
-/// Its files do not fit. Then a move is cancelled. The pod runs throughout.
+/// The new volume has files, and then too little room. Then a move is cancelled. The pod runs throughout.
 fn a_move_that_fails_leaves_the_claim(app: &Application<'_>, metadata: &BTreeMap<String, Value>) {
     let (cluster, kubectl) = (app.cluster, app.kubectl);
     let command = |line: &str| {
@@ -270,12 +270,20 @@ fn a_move_that_fails_leaves_the_claim(app: &Application<'_>, metadata: &BTreeMap
             String::from_utf8_lossy(&output.stderr).into_owned(),
         )
     };
-    for volume in kubectl.items("persistentvolumes --selector=test.ashlar.io/local") {
-        if volume["status"]["phase"] == "Available" {
-            let path = text(&volume["spec"]["local"]["path"]);
-            cluster.on(NODE, &format!("mount -t tmpfs -o size=1M small {path}"));
+    let on_free_volumes = |script: &str| {
+        for volume in kubectl.items("persistentvolumes --selector=test.ashlar.io/local") {
+            if volume["status"]["phase"] == "Available" {
+                let path = text(&volume["spec"]["local"]["path"]);
+                cluster.on(NODE, &format!("{script} {path}"));
+            }
         }
-    }
+    };
+    on_free_volumes("cp /etc/passwd");
+    let (code, error) = command("--to local");
+    assert!(code == Some(4) && error.contains("not empty"), "{error}");
+    let kept = cluster.on(NODE, "ls /var/lib/local/*/passwd");
+    assert_eq!(kept.lines().count(), 2);
+    on_free_volumes("mount -t tmpfs -o size=1M small");
     let (code, error) = command("--to local");
     assert!(
         code == Some(4) && error.contains("pass a larger --size"),

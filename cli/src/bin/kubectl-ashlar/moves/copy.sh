@@ -20,7 +20,7 @@ copy() {
 
 # Writes only the changed blocks of a changed file.
 update() {
-    copy --inplace --no-whole-file --stats
+    copy --inplace --no-whole-file --stats "$@"
 }
 
 differences() {
@@ -38,16 +38,25 @@ remove_extra_links() {
     comm -z -13 "$state/old-links" "$state/new-links" | cut -z -d ' ' -f 2- | (cd "$new" && xargs -0 -r rm --)
 }
 
+# The pod has the name of the temporary claim. The mark tells its successor whose files these are, until the final pass.
+mark=.$HOSTNAME
+if [ ! -e "$new/$mark" ]; then
+    found=$(find "$new" ! -type d -printf '%P' -quit)
+    [ -z "$found" ] || fail "the new volume is not empty: it has $found"
+fi
+
 # Files may vanish while the workload runs.
 data=$({ du -s -B1 "$old" 2>/dev/null || true; } | cut -f 1)
 room=$(($(df -B1 --output=avail "$new" | tail -n 1) + $(du -s -B1 "$new" | cut -f 1)))
 [ "$data" -le "$room" ] || fail "the files need $((data >> 20)) MiB, and the new volume has $((room >> 20)) MiB; pass a larger --size"
+touch "$new/$mark"
+sync -f "$new"
 
 # A pass while the workload runs. The final pass does not wait for it.
 live_pass() {
     # Job control gives rsync's processes a group.
     set -m
-    update >/dev/null &
+    update --filter="protect /$mark" >/dev/null &
     set +m
     local pass=$!
     while kill -0 $pass 2>/dev/null && [ ! -e "$state/final" ]; do sleep 0.2; done

@@ -10,6 +10,8 @@ const COMPONENT: &str = "app.kubernetes.io/component";
 const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 /// The command that starts the final pass.
 pub const FINAL: [&str; 2] = ["touch", "/tmp/final"];
+/// How the script refuses a volume with someone else's files.
+pub const NOT_EMPTY: &str = "the new volume is not empty";
 
 fn metadata(claim: &Value, name: &str) -> Value {
     let labels = json!({ MANAGED_BY: "kubectl-ashlar", COMPONENT: "mover" });
@@ -180,5 +182,24 @@ mod tests {
         let counts = String::from_utf8(output.stdout).unwrap();
         let copied: u64 = counts.split(' ').next().unwrap().parse().unwrap();
         assert!((40 << 10..50 << 10).contains(&copied), "{counts}");
+    }
+
+    #[test]
+    fn a_mover_continues_its_own_copy_and_overwrites_no_other() {
+        let test = r#"mkdir old new state; echo data >old/table
+            export OLD=old NEW=new STATE=state RESULT=result
+            HOSTNAME=ours bash -c "$0" & mover=$!
+            until test -e state/ready; do kill -0 $mover; sleep 0.05; done
+            kill $mover; wait $mover || true
+            mv old/table old/later; touch state/final
+            HOSTNAME=another bash -c "$0" && exit 1
+            test -e new/table
+            HOSTNAME=ours bash -c "$0"; diff -r old new"#;
+        let directory = tempfile::tempdir().unwrap();
+        let mut shell = Command::new("bash");
+        shell.args(["-ec", test, SCRIPT]).current_dir(&directory);
+        let output = shell.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(NOT_EMPTY));
     }
 }

@@ -166,6 +166,10 @@ impl<'a> Move<'a> {
             };
         };
         match mover::state(pod) {
+            State::Failed(why) if why.starts_with(mover::NOT_EMPTY) => {
+                let volume = text(&new["spec"]["volumeName"]);
+                self.give_up(&format!("{why}. {volume} is kept; run the command again"))
+            }
             State::Failed(why) => self.give_up(&why),
             State::Equal(_) if is_deleted(claim) => self.commit_to(claim, self.view.volume_of(new)),
             State::Lost | State::Equal(_) => remove(pod),
@@ -228,9 +232,11 @@ impl<'a> Move<'a> {
             };
         }
         if let Some(claim) = self.temporary_claim() {
-            let copy = self.view.volume_of(claim);
-            let waste = copy.filter(|_| matches!(outcome, Outcome::Old(_)));
-            return waste.and_then(discard).unwrap_or_else(|| remove(claim));
+            let step = match (outcome, self.view.volume_of(claim)) {
+                (Outcome::Old(why), Some(copy)) => discard(copy, claim, why),
+                _ => None,
+            };
+            return step.unwrap_or_else(|| remove(claim));
         }
         let winner = match outcome {
             Outcome::Old(_) => self.old,
@@ -364,10 +370,13 @@ impl<'a> Move<'a> {
     }
 }
 
-/// Makes an unused copy go with its claim, also under `Retain`. Nothing deletes a static volume.
-fn discard(copy: &Value) -> Option<Step<'_>> {
+/// Makes an unused copy go with its claim, also under `Retain`, if it was provisioned for that claim.
+/// An older volume follows its policy, unless it has someone else's files.
+fn discard<'a>(copy: &'a Value, claim: &Value, why: &str) -> Option<Step<'a>> {
     let mut settings = Settings::of(copy);
-    if annotation(copy, "pv.kubernetes.io/provisioned-by").is_some() {
+    if why.starts_with(mover::NOT_EMPTY) {
+        "Retain".clone_into(&mut settings.policy);
+    } else if name(copy).ends_with(uid(claim)) {
         "Delete".clone_into(&mut settings.policy);
     }
     let policy = text(&copy["spec"]["persistentVolumeReclaimPolicy"]);
@@ -526,17 +535,25 @@ mod tests {
     }
 
     #[test]
-    fn a_cancelled_copy_is_deleted_although_its_class_retains_volumes() {
-        let (mut view, old) = (fenced(), || Some(Outcome::Old(String::new())));
-        view.pods.clear();
-        view.volumes[1]["metadata"]["annotations"]["pv.kubernetes.io/provisioned-by"] = json!("a");
-        view.volumes[1]["spec"]["persistentVolumeReclaimPolicy"] = json!("Retain");
-        let Step::Patch(_, patch) = next(&view, old()) else {
-            panic!()
-        };
-        assert_eq!(patch["spec"]["persistentVolumeReclaimPolicy"], "Delete");
-        view.volumes[1]["spec"] = patch["spec"].clone();
-        assert!(matches!(next(&view, old()), Step::Delete(claim) if name(claim) == "copy"));
+    fn a_failed_move_deletes_only_what_it_brought() {
+        for (volume, why, before, after) in [
+            ("pvc-copy", "cancelled", "Retain", "Delete"),
+            ("pvc-older", "cancelled", "Retain", "Retain"),
+            ("pvc-older", "cancelled", "Delete", "Delete"),
+            ("pvc-older", mover::NOT_EMPTY, "Delete", "Retain"),
+        ] {
+            let (mut view, old) = (fenced(), || Some(Outcome::Old(why.to_owned())));
+            view.pods.clear();
+            view.claims[1] = claim("copy", volume);
+            view.volumes[1]["metadata"]["name"] = json!(volume);
+            view.volumes[1]["spec"]["persistentVolumeReclaimPolicy"] = json!(before);
+            if let Step::Patch(_, patch) = next(&view, old()) {
+                view.volumes[1]["spec"] = patch["spec"].clone();
+            }
+            let policy = &view.volumes[1]["spec"]["persistentVolumeReclaimPolicy"];
+            assert_eq!(policy, after, "{volume} {why}");
+            assert!(matches!(next(&view, old()), Step::Delete(claim) if name(claim) == "copy"));
+        }
     }
 
     #[test]
