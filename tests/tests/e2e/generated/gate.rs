@@ -126,6 +126,11 @@ impl Gate {
                 // The client may be dead.
                 let _ = to.write_all(&frame.0);
             }
+            // The member closes the connection of a client that pauses for long.
+            let _ = to.shutdown(Shutdown::Both);
+            if awaited.get().is_some() {
+                gate.is_pending.store(false, SeqCst);
+            }
         });
         let mut frames = || -> io::Result<()> {
             let (mut unsent, mut is_partial) = (vec![0; PREFACE_BYTES], false);
