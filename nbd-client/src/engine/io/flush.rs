@@ -21,49 +21,18 @@ use ashlar_proto::ids::{ReplicaState, Version};
 use ashlar_proto::wire::{Flush, RequestBody};
 
 use super::block_write::BlockWrite;
+use super::commits::{CommitPattern, Forecast};
 use super::retention::{RetainedWrites, TombstonePins};
 use crate::engine::api::{ClientError, ClientReply, SessionCommand};
 use crate::engine::common::{Context, PeerId, PeerSet, Phase, Role, VersionWindow};
 use crate::engine::replicas::{Group, Peer, Purpose, ReplicaSet};
 
-/// The most writes of a commit.
-const COMMIT_WRITES_MAX: u32 = 4;
-/// Consecutive commits of equal length that establish the pattern.
-const COMMITS_MIN: u8 = 2;
 /// Consecutive flushes that may be elided.
 const ELIDED_MAX: u32 = 64;
 /// Durable writes that trigger a background flush. This bounds the work of a reconciliation (R2).
 const DURABLE_WRITES_MAX: u32 = 4096;
 /// Trimmed blocks that trigger one. A trim retains no data, but reconciliation lists all its blocks.
 const TRIMMED_BLOCKS_MAX: u64 = 16 * 1024;
-
-/// Detects the commit pattern of databases and journals: the same few writes, then a flush. The last
-/// write is sent as durable, beside a flush of the others, so the client's flush needs no round trip.
-/// A wrong guess costs that write one sync, and stops the guessing until the pattern returns.
-#[derive(Default, Debug)]
-struct CommitPattern {
-    writes_since_flush: u32,
-    /// The writes of the last commit.
-    writes: u32,
-    commits: u8,
-}
-
-impl CommitPattern {
-    fn on_write(&mut self) -> bool {
-        self.writes_since_flush = self.writes_since_flush.saturating_add(1);
-        self.commits >= COMMITS_MIN && self.writes_since_flush == self.writes
-    }
-
-    fn on_flush(&mut self) {
-        let writes = std::mem::take(&mut self.writes_since_flush);
-        self.commits = match writes {
-            1..=COMMIT_WRITES_MAX if writes == self.writes => (self.commits + 1).min(COMMITS_MIN),
-            1..=COMMIT_WRITES_MAX => 1,
-            _ => 0,
-        };
-        self.writes = writes;
-    }
-}
 
 #[derive(Clone, Copy, Debug)]
 pub struct FlushWaiter {
@@ -177,9 +146,10 @@ impl FlushTracker {
 
     // Writes.
 
-    /// Counts a client write, and returns whether a flush is expected to follow it.
-    pub fn predict_flush(&mut self) -> bool {
-        self.pattern.on_write()
+    /// Counts a client write, and returns whether to make it durable. `is_alone`: no other is in flight.
+    #[inline]
+    pub fn forecast(&mut self, bytes: usize, is_alone: bool) -> Forecast {
+        self.pattern.on_write(bytes, is_alone)
     }
 
     /// Flushes the earlier writes of a commit whose last write has just been sent.
@@ -189,7 +159,7 @@ impl FlushTracker {
         replicas: &mut ReplicaSet,
         versions: &VersionWindow,
     ) {
-        if self.pattern.writes > 1 && self.dirty && !self.is_running() {
+        if self.pattern.has_earlier_writes() && self.dirty && !self.is_running() {
             self.start(cx, replicas, versions);
             self.predicted = self.last_started;
         }
@@ -261,7 +231,7 @@ impl FlushTracker {
         if cx.role() == Role::Reader {
             return cx.reply(waiter.tag, Ok(ClientReply::Done));
         }
-        self.pattern.on_flush();
+        self.pattern.on_flush(cx, replicas);
         let watermark_lags = self.elided >= ELIDED_MAX && versions.settled_below() > self.confirmed;
         let is_durable = !self.dirty && !self.is_running() && self.unreported_loss.is_none();
         if (is_durable && !watermark_lags) || planted(PlantedBug::FlushWithoutAsking) {

@@ -2,6 +2,7 @@
 
 mod block_status;
 mod block_write;
+mod commits;
 mod extent_map;
 mod flush;
 mod lease;
@@ -13,6 +14,7 @@ mod rmw;
 mod write;
 
 pub use block_status::StatusTracker;
+pub use commits::Forecast;
 pub use flush::{FlushTracker, FlushWaiter};
 pub use lease::ReadLease;
 pub use ops::ClientOps;

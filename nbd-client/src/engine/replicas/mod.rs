@@ -4,6 +4,7 @@
 //! rebuilding member that is fenced and receives writes; it is *counted* once acknowledgements wait
 //! for it. A *probe* is the Fence request that starts every connection.
 
+mod commit_latency;
 mod connection;
 mod fence;
 mod group;
@@ -14,6 +15,7 @@ pub mod selection;
 mod send_window;
 mod set;
 
+pub use commit_latency::SMALL_WRITE_BYTES;
 pub use fence::fence_request;
 pub use group::{Group, Member, RecoveryStep};
 pub use peer::Peer;

@@ -17,6 +17,7 @@ use ashlar_proto::ids::{DiskId, Epoch, Incarnation, Version};
 use ashlar_proto::volume::DiskEndpoint;
 use ashlar_proto::wire::{FenceReply, Reply};
 
+use super::commit_latency::CommitLatency;
 use super::connection::{Connection, Link};
 use super::fence::RollbackCheck;
 use super::read_stats::{Distance, ReadLatency};
@@ -28,6 +29,7 @@ use crate::engine::common::{Context, Key, Phase, Role};
 pub struct Peer {
     pub(super) connection: Connection,
     pub(super) read_latency: ReadLatency,
+    pub(super) commit_latency: CommitLatency,
     disk: DiskId,
     address: String,
     distance: Distance,
@@ -73,6 +75,7 @@ impl Peer {
         Self {
             connection: Connection::new(now),
             read_latency: ReadLatency::default(),
+            commit_latency: CommitLatency::default(),
             disk,
             address: String::new(),
             distance: Distance::Far,
@@ -166,8 +169,14 @@ impl Peer {
     #[inline]
     pub(super) fn on_response(&mut self, cx: &Context, request: &Outstanding, reply: &Reply) {
         self.reported_incarnation = reply.incarnation;
-        if matches!(request.purpose, Purpose::Read { .. }) {
-            self.read_latency.record(cx.now().since(request.sent));
+        let (now, took) = (cx.now(), || cx.now().since(request.sent));
+        match request.purpose {
+            Purpose::Read { .. } => self.read_latency.record(took()),
+            _ if reply.result.is_err() => {}
+            Purpose::Ping => self.commit_latency.on_ping(took()),
+            Purpose::Flush { .. } => self.commit_latency.on_flush(now, took()),
+            _ if request.is_commit => self.commit_latency.on_durable_write(now, took()),
+            _ => {}
         }
         if reply.result.is_ok() {
             self.lease_until = self.lease_until.max(cx.lease_expiry(request.sent));

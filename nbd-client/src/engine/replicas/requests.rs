@@ -123,6 +123,8 @@ pub(super) struct Outstanding {
     pub sent: Time,
     /// Its share of the send window.
     pub bytes: u32,
+    /// Whether it is a small durable write.
+    pub is_commit: bool,
     /// The newest data that the peer had acknowledged when it was sent.
     pub applied: Version,
     pub purpose: Purpose,

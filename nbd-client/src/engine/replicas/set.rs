@@ -15,6 +15,7 @@ use ashlar_proto::volume::VolumeView;
 use ashlar_proto::wire::{FenceReply, Reply, Request, RequestBody, Window};
 use smallvec::SmallVec;
 
+use super::commit_latency::SMALL_WRITE_BYTES;
 use super::connection::{Link, Liveness};
 use super::fence::fence_request;
 use super::group::{Group, GroupChange};
@@ -132,6 +133,14 @@ impl ReplicaSet {
     /// Peers that are in sync in any group.
     pub fn in_sync(&self) -> PeerSet {
         self.union(Group::in_sync)
+    }
+
+    /// Whether durability adds less than half a round trip to a write (Q11).
+    pub fn are_disks_faster_than_network(&self) -> bool {
+        let latencies = || (self.in_sync().iter()).map(|p| &self.peer(p).commit_latency);
+        let round_trip = latencies().map(|l| l.round_trip()).max();
+        let durable = latencies().map(|l| l.durable_write()).max();
+        durable < round_trip.map(|trip| trip + trip / 2)
     }
 
     /// The in-sync members of a group that have not failed.
@@ -490,6 +499,8 @@ impl ReplicaSet {
             peer,
             sent,
             bytes,
+            is_commit: matches!(&body, RequestBody::Write(write) if write.durable)
+                && (bytes as usize) < SMALL_WRITE_BYTES,
             applied: self.peer(peer).applied(),
             purpose,
         });

@@ -8,7 +8,7 @@ use super::{Session, read_deps, write_deps};
 use crate::engine::api::{ClientOp, ClientRequest};
 use crate::engine::common::blocks::{slice_payload, split};
 use crate::engine::common::{Key, PeerId, Phase};
-use crate::engine::io::{FlushWaiter, Part, WriteFault, WriteOwner, is_larger};
+use crate::engine::io::{FlushWaiter, Forecast, Part, WriteFault, WriteOwner, is_larger};
 use crate::engine::replicas::WriteTag;
 
 static ZEROES: [u8; BLOCK_SIZE] = [0; BLOCK_SIZE];
@@ -39,9 +39,10 @@ impl Session {
             return;
         };
         let mut ends_commit = false;
-        if let ClientOp::Write { fua, .. } = &mut op {
-            ends_commit = self.flushes.predict_flush() && self.writes.is_empty();
-            *fua |= ends_commit;
+        if let ClientOp::Write { fua, data, .. } = &mut op {
+            let forecast = (self.flushes).forecast(payload_len(data), self.writes.is_empty());
+            ends_commit = forecast == Forecast::EndsCommit;
+            *fua |= forecast != Forecast::Volatile;
         }
         let is_large = (self.replicas.part_bytes()).is_some_and(|size| is_larger(&op, size));
         if is_large || !self.parts.is_empty() {

@@ -72,6 +72,7 @@ fn schedule(seed: u64, family: Family) -> Result<World, String> {
     let min = 1 + random.below(2) as u8;
     let mut w = World::new(seed, 3, groups, min);
     w.local = random.below(4) as u8;
+    w.sync_time *= seed % 2;
     let mut holder = w.start(|_| {});
     w.run_for(Duration::from_millis(20));
     for _ in 0..random.below(400) + 100 {

@@ -147,6 +147,8 @@ pub struct World {
     pub tag: u64,
     /// Longest delay of a message, in microseconds.
     pub delay_us_max: u64,
+    /// What durability adds to a write or flush, in nanoseconds.
+    pub sync_time: u64,
     pub changes: u64,
     pub waiting_metadata: Vec<(usize, MetadataRequest)>,
     /// The node of clients: 0 none, else that of disk n - 1.
@@ -224,6 +226,7 @@ impl World {
             unreachable: BTreeSet::new(),
             tag: 0,
             delay_us_max: 300,
+            sync_time: MS,
             changes: 0,
             waiting_metadata: Vec::new(),
             local: 0,
@@ -596,6 +599,11 @@ impl World {
             );
         }
         let mut after = self.delay();
+        match &request.body {
+            RequestBody::Write(write) if write.durable => after += self.sync_time,
+            RequestBody::Flush(_) => after += self.sync_time,
+            _ => {}
+        }
         if self.slow_reads && matches!(request.body, RequestBody::Read(_)) {
             after += 500 * MS;
         }

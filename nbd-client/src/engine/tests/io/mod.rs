@@ -2,6 +2,7 @@
 
 pub mod backpressure;
 pub mod bad_blocks;
+pub mod commits;
 pub mod congestion;
 pub mod cost;
 pub mod enospc;
