@@ -135,6 +135,10 @@ pub enum Mutant {
     MarksUnverified,
     /// P7: a run overwrites a sector block that could not be read.
     WritesUnreadGap,
+    /// Q9: a write-out counts as a sync.
+    WriteOutSyncs,
+    /// Q10: the batch after a durable one is acknowledged as durable with it.
+    SuccessorIsDurable,
 }
 
 impl Mutant {

@@ -6,6 +6,12 @@ pub use crate::grpc::cluster_id::{ClusterBinding, ClusterCheckLayer, MemberOf};
 pub use crate::grpc::metadata_client::call_any_service;
 pub use crate::input::period::period;
 pub use crate::process_mutants::ProcessMutant;
+use crate::reactor::{DiskIndex, Reactor};
+
+/// Starts to write a disk's buffered writes to the device, so that a later sync takes less time.
+pub fn start_write_out(reactor: &mut Reactor, disk: DiskIndex) {
+    reactor.start_write_out(disk);
+}
 
 /// The feature level of the previous release. The upgrade test compares it with that release.
 pub const PREVIOUS_LEVEL: u32 = 8;

@@ -4,8 +4,16 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use crate::discover::{self, DiscoverError, Outcome, Rescan, Selector};
+use crate::engine::DiskEngine;
 #[cfg(any(test, feature = "planted-bugs"))]
 pub use crate::reference_store::ReferenceStore;
+use crate::store::Store;
+
+/// Whether an engine's disk should now start to write out its completed buffered writes. Omitting that
+/// only slows commits down.
+pub fn take_write_out(engine: &mut DiskEngine<Store>) -> bool {
+    engine.take_write_out()
+}
 
 /// As [`discover::discover`]. With `formats_random`, a disk that reads as random bytes is blank.
 ///

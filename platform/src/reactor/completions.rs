@@ -44,7 +44,7 @@ impl Reactor {
                     Next::Continue => self.submit_disk(slot),
                     Next::Finished(completion) => {
                         self.operations.remove(slot);
-                        self.start_write_out(disk);
+                        self.limit_unwritten(disk);
                         events.push(Event::Disk {
                             disk: DiskIndex(disk),
                             completion,

@@ -205,9 +205,10 @@ impl Disk {
         );
     }
 
-    /// What the kernel is to begin to write out, if that is enough by now: a sync must not find much.
-    pub fn write_out(&mut self) -> Option<Op> {
-        if self.unwritten.1 < WRITE_OUT_BYTES {
+    /// Tells the kernel to begin to write out the buffered writes, if they have at least `bytes_min`.
+    /// It does not wait, so an error is left for the next sync to report.
+    fn write_out(&mut self, bytes_min: u64) -> Option<Op> {
+        if self.unwritten.1 < bytes_min {
             return None;
         }
         let (range, _) = std::mem::take(&mut self.unwritten);
@@ -573,12 +574,22 @@ impl Reactor {
         command: DiskCommand,
     ) -> Result<DiskCompletion, DiskCommand> {
         let completion = self.disks[disk.0].do_cached(command, &self.pool, &self.ring)?;
-        self.start_write_out(disk.0);
+        self.limit_unwritten(disk.0);
         Ok(completion)
     }
 
-    pub(super) fn start_write_out(&mut self, disk: usize) {
-        if let Some(entry) = self.disks[disk].write_out() {
+    /// Keeps the page cache from holding much that a sync would wait for.
+    pub(super) fn limit_unwritten(&mut self, disk: usize) {
+        self.push_write_out(disk, WRITE_OUT_BYTES);
+    }
+
+    /// Starts to write out all completed buffered writes. No event follows, and nothing is durable by it.
+    pub(crate) fn start_write_out(&mut self, disk: DiskIndex) {
+        self.push_write_out(disk.0, 1);
+    }
+
+    fn push_write_out(&mut self, disk: usize, bytes_min: u64) {
+        if let Some(entry) = self.disks[disk].write_out(bytes_min) {
             let entry = entry.user_data(Kind::Unattended.user_data(0));
             // SAFETY: the entry names no memory; the disk's descriptor stays as long as the reactor.
             unsafe { self.ring.push(entry) };

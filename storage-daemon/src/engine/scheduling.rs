@@ -21,7 +21,7 @@ use bytes::Bytes;
 use super::rebuild::transfers::{PullAsk, merged_blocks};
 use super::scheduler::{Class, Demand, Kind, Owner, Permit};
 use super::{ChunkStore, ClientRequest, ConnectionId, DiskEngine, EngineCommand, Stage, Work};
-use crate::store::{Job, ReplicaInfo, StoreError, StoreEvent, StoreRequest};
+use crate::store::{Job, ReplicaInfo, Store, StoreError, StoreEvent, StoreRequest};
 
 /// The classes whose reads are not admitted while they wait.
 const UNADMITTED: [Class; 3] = [Class::Scrub, Class::Rebuild, Class::LastCopy];
@@ -116,6 +116,15 @@ fn reading(read: &Read) -> Demand {
     Demand {
         kind: Kind::Read,
         bytes: read.range.byte_len() as u32,
+    }
+}
+
+impl DiskEngine<Store> {
+    /// Whether the disk should now start to write out its completed buffered writes (Q9). Beside
+    /// heavy work that would speed commits up only during its pauses, which would then grow.
+    #[inline]
+    pub(crate) fn take_write_out(&mut self) -> bool {
+        self.store.take_write_out() && !self.scheduler.protects_light()
     }
 }
 

@@ -295,6 +295,12 @@ impl Store {
         logs || moves || is_requested || !(self.is_ready() && self.slots.is_idle())
     }
 
+    /// Whether a write-out has become due since the last call (Q9).
+    #[inline]
+    pub(crate) fn take_write_out(&mut self) -> bool {
+        self.contents.wal.take_write_out()
+    }
+
     /// Whether requests are served.
     pub fn is_ready(&self) -> bool {
         matches!(self.phase, Phase::Ready)

@@ -256,7 +256,8 @@ impl Device {
         }
     }
 
-    fn write_out(&mut self, now: u64) {
+    /// Starts to write the page cache to the device.
+    pub fn write_out(&mut self, now: u64) {
         let bytes = std::mem::take(&mut self.dirty_bytes);
         if bytes > 0 {
             self.written_out_at = self.written_out_at.max(self.write(now, bytes));

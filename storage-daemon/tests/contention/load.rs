@@ -15,11 +15,29 @@ static DATA: LazyLock<Bytes> = LazyLock::new(|| vec![0x5a; MIB as usize].into())
 pub enum Access {
     Read,
     Write,
-    /// A write, and then a flush.
-    Commit,
-    /// The requests of an fsync on ext4, in turn: data, journal, a flush, and a durable commit block.
-    Journal,
+    /// These commits in turn, one at a time.
+    Commits(&'static [Commit]),
 }
+
+/// The requests of one `fdatasync`, as Linux sends them to an NBD device. Each waits for the last.
+pub type Commit = &'static [Step];
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Step {
+    /// So many writes at once.
+    Writes(u32),
+    Flush,
+    FuaWrite,
+}
+
+pub const OVERWRITE: Commit = &[Step::Writes(1), Step::Flush];
+/// Data, journal, a flush and the commit block.
+pub const EXT4_APPEND: Commit = &[
+    Step::Writes(1),
+    Step::Writes(1),
+    Step::Flush,
+    Step::FuaWrite,
+];
 
 #[derive(Clone, Copy, Debug)]
 pub struct Job {
@@ -41,7 +59,17 @@ const fn job(name: &'static str, access: Access, bytes: u64, depth: u32, stride:
     }
 }
 
-pub const COMMITS: Job = job("commits", Access::Commit, 8 * KIB, 1, 8 * KIB);
+const fn commits(name: &'static str, rhythm: &'static [Commit]) -> Job {
+    job(name, Access::Commits(rhythm), 8 * KIB, 1, 8 * KIB)
+}
+
+pub const COMMITS: Job = commits("commits", &[OVERWRITE]);
+pub const APPENDS: Job = commits("ext4 appends", &[EXT4_APPEND]);
+pub const ETCD: Job = commits("etcd's log", &[EXT4_APPEND, EXT4_APPEND, OVERWRITE]);
+pub const CHECKPOINT: Job = commits(
+    "commits beside a checkpoint",
+    &[OVERWRITE, &[Step::Writes(2), Step::Flush]],
+);
 pub const LOOKUPS: Job = job("4 KiB reads", Access::Read, 4 * KIB, 1, 0);
 pub const LARGE_WRITES: Job = job("1 MiB writes", Access::Write, MIB, 32, MIB);
 pub const SMALL_WRITES: Job = job("4 KiB writes", Access::Write, 4 * KIB, 128, 0);
@@ -53,18 +81,36 @@ pub const HALF_PAGES: Job = job("half pages", Access::Write, 32 * KIB, 32, 64 * 
 /// A running job.
 pub struct Load {
     pub job: Job,
+    /// Requests, or commits.
     pub in_flight: u32,
-    /// The requests still to be made.
+    /// Those still to be made.
     pub left: u64,
-    /// The latency of each completed request, or commit.
+    /// The latency of each completed one.
     pub latencies: Vec<u64>,
     next_offset: u64,
-    /// When the write of the current commit began, once it has completed.
-    flush_due: Option<u64>,
+    commit: Progress,
 }
 
-/// The bit of a tag that marks the write of a commit. The rest is the start time.
-const UNFLUSHED: u64 = 1 << 63;
+/// The current commit.
+#[derive(Default)]
+struct Progress {
+    number: usize,
+    began: u64,
+    /// The current step, and those after it.
+    steps: Commit,
+    /// Requests of the current step.
+    sent: u32,
+    completed: u32,
+}
+
+impl Step {
+    fn requests(self) -> u32 {
+        match self {
+            Self::Writes(count) => count,
+            Self::Flush | Self::FuaWrite => 1,
+        }
+    }
+}
 
 impl Load {
     pub fn new(job: Job, left: u64) -> Self {
@@ -74,45 +120,61 @@ impl Load {
             left,
             latencies: Vec::new(),
             next_offset: 0,
-            flush_due: None,
+            commit: Progress::default(),
         }
     }
 
-    /// The next request and its tag.
+    /// The next request and its tag, which is when it or its commit began.
     pub fn next(&mut self, now: u64, size: u64, rng: &mut Rng) -> Option<(u64, ClientOp)> {
-        if let Some(began) = self.flush_due.take() {
-            return Some((began, ClientOp::Flush));
+        if self.commit.steps.is_empty() {
+            if self.in_flight >= self.job.depth || self.left == 0 {
+                return None;
+            }
+            self.in_flight += 1;
+            self.left -= 1;
+            self.commit.began = now;
+            if let Access::Commits(rhythm) = self.job.access {
+                self.commit.steps = rhythm[self.commit.number % rhythm.len()];
+                self.commit.number += 1;
+            }
         }
-        if self.in_flight >= self.job.depth || self.left == 0 {
-            return None;
+        let (began, step) = (self.commit.began, self.commit.steps.first().copied());
+        if let Some(step) = step {
+            if self.commit.sent == step.requests() {
+                return None;
+            }
+            self.commit.sent += 1;
+            if step == Step::Flush {
+                return Some((began, ClientOp::Flush));
+            }
         }
-        self.in_flight += 1;
-        self.left -= 1;
         let Job { bytes, stride, .. } = self.job;
         let offset = match stride {
             0 => rng.below(size / bytes) * bytes,
             _ => self.next_offset % size,
         };
-        let step = (self.job.access == Access::Journal).then(|| self.next_offset / stride % 4);
         self.next_offset += stride;
-        let write = || ClientOp::Write {
-            offset,
-            data: Payload::from_iter([DATA.slice(..bytes as usize)]),
-            fua: step == Some(3),
-        };
         let length = bytes as u32;
-        Some(match self.job.access {
-            Access::Read => (now, ClientOp::Read { offset, length }),
-            Access::Journal if step == Some(2) => (now, ClientOp::Flush),
-            Access::Write | Access::Journal => (now, write()),
-            Access::Commit => (now | UNFLUSHED, write()),
-        })
+        let op = match self.job.access {
+            Access::Read => ClientOp::Read { offset, length },
+            Access::Write | Access::Commits(_) => ClientOp::Write {
+                offset,
+                data: Payload::from_iter([DATA.slice(..bytes as usize)]),
+                fua: step == Some(Step::FuaWrite),
+            },
+        };
+        Some((began, op))
     }
 
     pub fn on_reply(&mut self, now: u64, tag: u64) {
-        if tag & UNFLUSHED != 0 {
-            self.flush_due = Some(tag & !UNFLUSHED);
-        } else {
+        let commit = &mut self.commit;
+        if let [step, rest @ ..] = commit.steps {
+            commit.completed += 1;
+            if commit.completed == step.requests() {
+                (commit.steps, commit.sent, commit.completed) = (rest, 0, 0);
+            }
+        }
+        if commit.steps.is_empty() {
             self.in_flight -= 1;
             self.latencies.push(now - tag);
         }

@@ -25,6 +25,7 @@ macro_rules! on_all_hardware {
 }
 
 mod background;
+mod commits;
 mod device;
 mod experiment;
 mod latency;

@@ -4,7 +4,7 @@
 use ashlar_proto::ids::NodeId;
 
 use crate::device::{CLOUD, HARD_DISK, Hardware, NVME};
-use crate::load::{Access, Job, LARGE_WRITES, LOOKUPS, Load, SMALL_READS, SMALL_WRITES};
+use crate::load::{COMMITS, Job, LARGE_WRITES, LOOKUPS, Load, SMALL_READS, SMALL_WRITES};
 use crate::volume::Volume;
 use crate::world::{HOSTS, Setup, World, disk_id};
 use crate::{Figures, MIB};
@@ -75,7 +75,7 @@ fn fifty_shallow_volumes_do_not_stall_on_hard_disks() {
     no_write_stalls(
         50,
         Job {
-            access: Access::Commit,
+            access: COMMITS.access,
             depth: 1,
             ..SMALL_WRITES
         },

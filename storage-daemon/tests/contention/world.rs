@@ -18,6 +18,7 @@ use storage_daemon::engine::{
     AdminRequest, ConnectionId, DiskEngine, EngineCommand, EngineEvent, PeerId,
 };
 use storage_daemon::store::{FormatOptions, Store, StoreConfig};
+use storage_daemon::unstable::take_write_out;
 
 use crate::device::{Device, Hardware, service};
 use crate::load::Load;
@@ -199,6 +200,12 @@ impl World {
         self.step_user(user, SessionEvent::Tick);
     }
 
+    /// Lets a user's load make so many more requests, or commits.
+    pub fn resume(&mut self, user: usize, count: u64) {
+        self.users[user].load.as_mut().unwrap().left += count;
+        self.step_user(user, SessionEvent::Tick);
+    }
+
     pub fn run_for(&mut self, duration: u64) {
         let end = self.now + duration;
         while self.advance(end) {}
@@ -324,6 +331,10 @@ impl World {
         };
         for command in commands {
             self.execute(node, command);
+        }
+        let Node { engine, device, .. } = &mut self.nodes[node];
+        if is_tick && take_write_out(engine) {
+            device.write_out(now);
         }
     }
 

@@ -5,6 +5,7 @@
 mod block_list;
 mod classes;
 mod clones;
+mod commits;
 mod corruption;
 mod costs;
 mod crash;

@@ -27,6 +27,7 @@ use ashlar_platform::random;
 use ashlar_platform::reactor::{
     ConnId, DiskIndex, Event, ListenerId, Reactor, ReactorConfig, Waker,
 };
+use ashlar_platform::unstable::start_write_out;
 use ashlar_proto::ids::DiskId;
 use ashlar_proto::wire::{
     Decoded, Direction, HEADER_LEN, decode, encode_reply_head, encode_request_head, frame_length,
@@ -253,6 +254,9 @@ impl DiskThread {
             }
             self.expire_hellos();
             is_busy = self.end_round();
+            if self.engine.take_write_out() {
+                start_write_out(&mut self.reactor, self.disk);
+            }
             if self.stopped {
                 return self.drain_replies();
             }

@@ -156,6 +156,11 @@ impl<T> Scheduler<T> {
         self.survey.rivals > 1 || self.survey.has_light()
     }
 
+    /// Whether heavy work may have to pause for a light flow.
+    pub fn protects_light(&self) -> bool {
+        self.survey.has_light() && self.survey.has_heavy_rival
+    }
+
     #[inline]
     pub fn has_backlog(&self) -> bool {
         !self.backlog.is_empty()

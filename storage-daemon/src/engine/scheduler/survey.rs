@@ -13,6 +13,8 @@ pub(super) const WEIGHT_SCALE: u64 = 100;
 pub(super) struct Survey {
     /// Active flows other than write-back, which only continues their work.
     pub rivals: u32,
+    /// Whether one of them is heavy.
+    pub has_heavy_rival: bool,
     /// The highest weight of a light volume; 0 if none is active.
     pub light_weight: u64,
     /// Whether a light volume waits for syncs.
@@ -32,7 +34,9 @@ impl Survey {
             let flow = &mut flows[index as usize];
             let is_light = flow.is_light(now);
             flow.surveyed = Some(is_light);
-            survey.rivals += u32::from(flow.owner != Owner::Class(Class::WriteBack));
+            let is_rival = flow.owner != Owner::Class(Class::WriteBack);
+            survey.rivals += u32::from(is_rival);
+            survey.has_heavy_rival |= is_rival && !is_light;
             survey.volume_weight += if flow.is_volume() { flow.weight } else { 0 };
             if is_light {
                 light_max = flow.weight.max(light_max);

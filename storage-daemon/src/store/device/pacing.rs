@@ -162,6 +162,11 @@ impl Pacer {
         self.written += SMALL_WRITES;
     }
 
+    /// The next sync finds part of its work done, so it is not small either.
+    pub(crate) fn on_written_out(&mut self) {
+        self.written += SMALL_WRITES;
+    }
+
     pub(crate) fn sync_begins(&mut self, now: Time) {
         self.sync = (
             now,

@@ -72,6 +72,12 @@ impl Syncer {
         !self.in_flight && self.waiting.is_empty()
     }
 
+    /// Whether a reply waits for a sync that cannot start until the one in flight ends.
+    #[inline]
+    pub(crate) fn has_queued_reply(&self) -> bool {
+        self.in_flight && (self.waiting.iter()).any(|a| matches!(a, SyncAction::Reply(..)))
+    }
+
     /// Number of syncs submitted.
     pub(crate) fn count(&self) -> u64 {
         self.count

@@ -202,7 +202,7 @@ impl Store {
     fn on_synced(&mut self, out: &mut Vec<StoreCommand>) {
         let (covers, actions) = self.device.sync.complete();
         self.device.pacer.sync_ends(self.device.now);
-        self.contents.wal.synced(covers);
+        self.contents.wal.on_sync_ended(self.device.now, covers);
         for action in actions {
             self.run_sync_action(action, out);
         }

@@ -101,6 +101,7 @@ impl Store {
             ..
         } = &mut self.device;
         sync.start(io, pacer, *now, &self.contents.wal, out);
+        self.contents.wal.plan_write_out(&mut self.device);
     }
 
     fn pump_retries(&mut self, out: &mut Vec<StoreCommand>) {

@@ -85,7 +85,7 @@ impl Store {
                 let (volume, watermark, forget) = (*volume, *watermark, *forget_below);
                 execute_flush(
                     &mut self.device,
-                    &mut self.contents.index,
+                    &mut self.contents,
                     p.tag,
                     volume,
                     watermark,

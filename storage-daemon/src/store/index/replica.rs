@@ -22,6 +22,7 @@ use super::trims::Trims;
 use super::{PageKey, Slot};
 use crate::format::{Fingerprint, Fragment, ReplicaHeader, Superblock};
 use crate::store::api::ReplicaInfo;
+use crate::store::wal::Rhythm;
 
 /// The fragments of a page in one layer.
 pub(crate) type Fragments = SmallVec<[Fragment; 2]>;
@@ -55,6 +56,7 @@ pub(crate) struct Replica {
     pub(crate) packs: Packs,
     pub(crate) bounds: VersionBounds,
     pub(crate) backlog: Backlog,
+    pub(crate) rhythm: Rhythm,
 }
 
 impl Replica {
@@ -81,6 +83,7 @@ impl Replica {
             packs: Packs::default(),
             bounds: VersionBounds::default(),
             backlog: Backlog::default(),
+            rhythm: Rhythm::default(),
         }
     }
 

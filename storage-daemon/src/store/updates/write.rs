@@ -138,6 +138,9 @@ impl Updater<'_> {
                 .losses
                 .on_restored(&device.superblock, replica, write);
         }
+        if client && let Some(replica) = self.contents.index.by_slot_mut(slot) {
+            (self.contents.wal).on_client_write(self.device.now, slot, &mut replica.rhythm);
+        }
         append_write(
             self.device,
             self.contents,

@@ -10,6 +10,7 @@
 //! - Client requests leave `reserve` bytes free, so write-back's records always fit, even if they
 //!   force the whole batch to the start of the WAL.
 
+mod commits;
 mod writer;
 
 use std::collections::VecDeque;
@@ -17,6 +18,7 @@ use std::collections::VecDeque;
 use ashlar_platform::buffer::{AlignedBuffer, BufferPool};
 use ashlar_platform::clock::Time;
 use ashlar_platform::invariant;
+use ashlar_platform::mutants::Mutant;
 use ashlar_proto::ids::BLOCK_SIZE;
 use ashlar_proto::wire::Write;
 use bytes::Bytes;
@@ -24,6 +26,8 @@ use smallvec::SmallVec;
 
 use crate::format::{BatchHeader, Record, RecordKind, encode_batch};
 use crate::store::request::{Ack, Acks, block_pieces, slice_payload};
+use commits::Commits;
+pub(crate) use commits::Rhythm;
 
 /// Maximum record bytes in a batch header, far below the format's limit.
 pub(crate) const RECORD_BYTES_MAX: usize = 128 * 1024;
@@ -148,6 +152,7 @@ pub(crate) struct Wal {
     overflowed: bool,
     marker_deadline: Option<Time>,
     last_write: Time,
+    commits: Commits,
     salt: u32,
     pool: BufferPool,
 }
@@ -179,6 +184,7 @@ impl Wal {
             overflowed: false,
             marker_deadline: None,
             last_write: Time(0),
+            commits: Commits::default(),
             salt,
             pool: BufferPool::new(8 << 20),
         }
@@ -272,9 +278,11 @@ impl Wal {
         let (offset, waste) = self.placement(total);
         let sequence = self.next_sequence;
         // If a request needs durability and all earlier batches are durable, one durable write
-        // replaces a write and a sync. Staged pages still need the sync.
+        // replaces a write and a sync. Staged pages still need the sync. Later batches complete
+        // after it, so it is not used while another replica writes (Q10).
         let has_pages = |r: &Record| matches!(r.kind, RecordKind::Redirect { .. });
         let durable = self.durable == self.last_sequence
+            && sequence >= self.commits.unshared_from
             && open.acks.iter().any(|a| a.durable)
             && !open.records.iter().any(has_pages);
         let header = BatchHeader {
@@ -352,17 +360,22 @@ impl Wal {
         }
     }
 
-    /// Marks a batch written and returns the acknowledgements now due, in order.
+    /// Marks a batch written and returns the acknowledgements now due, in order. Those of a durable
+    /// batch need no sync, whatever follows it.
     pub(crate) fn complete(&mut self, sequence: u64) -> Acks {
         let flight = self.flights.iter_mut().find(|f| f.sequence == sequence);
         let is_first = flight.is_some_and(|f| !std::mem::replace(&mut f.written, true));
         invariant!(is_first, "a batch completes once");
-        let mut due = Acks::new();
+        let (mut due, mut is_durable) = (Acks::new(), false);
         while self.flights.front().is_some_and(|f| f.written) {
             if let Some(mut flight) = self.flights.pop_front() {
                 self.completed = flight.sequence;
                 if flight.durable {
                     self.synced(flight.sequence);
+                }
+                is_durable = flight.durable || is_durable && Mutant::SuccessorIsDurable.is_active();
+                if is_durable {
+                    flight.acks.iter_mut().for_each(|ack| ack.durable = false);
                 }
                 if due.is_empty() {
                     due = flight.acks;
