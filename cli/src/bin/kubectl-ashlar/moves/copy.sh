@@ -42,7 +42,7 @@ remove_extra_links() {
 mark=.$HOSTNAME
 if [ ! -e "$new/$mark" ]; then
     found=$(find "$new" ! -type d -printf '%P' -quit)
-    [ -z "$found" ] || fail "the new volume is not empty: it has $found"
+    [ -z "$found" ] || fail "the new volume is not empty: it has $found. That volume is kept; run the command again"
 fi
 
 # Files may vanish while the workload runs.

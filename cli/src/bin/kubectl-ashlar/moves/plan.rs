@@ -190,6 +190,7 @@ impl Plan {
             claim: claim.clone(),
             target,
             outcome: None,
+            is_accepted: false,
         };
         self.add(view, old, record, false);
         Ok(())

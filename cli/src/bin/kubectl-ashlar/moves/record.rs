@@ -47,6 +47,9 @@ pub struct Record {
     pub target: Target,
     /// Written once. This is the commit point.
     pub outcome: Option<Outcome>,
+    /// Whether the mover was known at that point to have accepted the new volume.
+    #[serde(default)]
+    pub is_accepted: bool,
 }
 
 impl Record {

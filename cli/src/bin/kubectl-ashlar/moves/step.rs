@@ -82,11 +82,16 @@ impl<'a> Move<'a> {
         let modes = list(&self.record.claim["spec"]["accessModes"]);
         let is_kept_out = modes.contains(&json!("ReadWriteOncePod"))
             && !self.view.users(&self.record.claim).is_empty();
-        let state = self.mover().map(mover::state);
         self.record.outcome.is_none()
             && self.record.temporary().is_some()
             && !is_kept_out
-            && !matches!(state, Some(State::Ready | State::Equal(_)))
+            && !self.has_copied()
+    }
+
+    /// Whether the mover has completed its first pass.
+    fn has_copied(&self) -> bool {
+        let state = self.mover().map(mover::state);
+        matches!(state, Some(State::Ready | State::Equal(_)))
     }
 
     /// Whether it has steps to take before its claim can be fenced.
@@ -114,6 +119,7 @@ impl<'a> Move<'a> {
             claim,
             target: self.record.target.clone(),
             outcome: Some(outcome),
+            is_accepted: self.has_copied(),
         };
         Step::Patch(self.old, record.patch())
     }
@@ -166,10 +172,6 @@ impl<'a> Move<'a> {
             };
         };
         match mover::state(pod) {
-            State::Failed(why) if why.starts_with(mover::NOT_EMPTY) => {
-                let volume = text(&new["spec"]["volumeName"]);
-                self.give_up(&format!("{why}. {volume} is kept; run the command again"))
-            }
             State::Failed(why) => self.give_up(&why),
             State::Equal(_) if is_deleted(claim) => self.commit_to(claim, self.view.volume_of(new)),
             State::Lost | State::Equal(_) => remove(pod),
@@ -233,7 +235,9 @@ impl<'a> Move<'a> {
         }
         if let Some(claim) = self.temporary_claim() {
             let step = match (outcome, self.view.volume_of(claim)) {
-                (Outcome::Old(why), Some(copy)) => discard(copy, claim, why),
+                (Outcome::Old(why), Some(copy)) => {
+                    discard(copy, claim, why, self.record.is_accepted)
+                }
                 _ => None,
             };
             return step.unwrap_or_else(|| remove(claim));
@@ -371,13 +375,14 @@ impl<'a> Move<'a> {
 }
 
 /// Makes an unused copy go with its claim, also under `Retain`, if it was provisioned for that claim.
-/// An older volume follows its policy, unless it has someone else's files.
-fn discard<'a>(copy: &'a Value, claim: &Value, why: &str) -> Option<Step<'a>> {
+/// Any other volume may have someone else's files, and follows its policy only if it was accepted.
+fn discard<'a>(copy: &'a Value, claim: &Value, why: &str, is_accepted: bool) -> Option<Step<'a>> {
     let mut settings = Settings::of(copy);
-    if why.starts_with(mover::NOT_EMPTY) {
-        "Retain".clone_into(&mut settings.policy);
-    } else if name(copy).ends_with(uid(claim)) {
+    // A provisioner may give a new volume an existing directory.
+    if name(copy).ends_with(uid(claim)) && !why.starts_with(mover::NOT_EMPTY) {
         "Delete".clone_into(&mut settings.policy);
+    } else if !is_accepted {
+        "Retain".clone_into(&mut settings.policy);
     }
     let policy = text(&copy["spec"]["persistentVolumeReclaimPolicy"]);
     let is_due = annotation(copy, HELD).is_some() || policy != settings.policy;
@@ -432,24 +437,28 @@ mod tests {
         }
     }
 
-    fn next(view: &View, outcome: Option<Outcome>) -> Step<'_> {
+    fn record(outcome: Option<Outcome>) -> Record {
         let target = Target::Copy {
             name: "copy".to_owned(),
             class: "ashlar".to_owned(),
             size_bytes: 1,
             node: None,
         };
-        let record = Record {
+        Record {
             claim: claim("data", "old"),
             target,
             outcome,
-        };
-        Move {
-            view,
-            old: &view.volumes[0],
-            record,
+            is_accepted: false,
         }
-        .next(RULES)
+    }
+
+    fn next_of<'a>(view: &'a View, record: Record, rules: Rules<'_>) -> Step<'a> {
+        let old = &view.volumes[0];
+        Move { view, old, record }.next(rules)
+    }
+
+    fn next(view: &View, outcome: Option<Outcome>) -> Step<'_> {
+        next_of(view, record(outcome), RULES)
     }
 
     fn committed(step: &Step<'_>) -> Option<Outcome> {
@@ -536,23 +545,36 @@ mod tests {
 
     #[test]
     fn a_failed_move_deletes_only_what_it_brought() {
-        for (volume, why, before, after) in [
-            ("pvc-copy", "cancelled", "Retain", "Delete"),
-            ("pvc-older", "cancelled", "Retain", "Retain"),
-            ("pvc-older", "cancelled", "Delete", "Delete"),
-            ("pvc-older", mover::NOT_EMPTY, "Delete", "Retain"),
+        let copied = fenced().pods[0]["status"].clone();
+        let running = json!({ "phase": "Running" });
+        let end = json!({ "terminated": { "exitCode": 1, "message": mover::NOT_EMPTY } });
+        let refused = json!({ "phase": "Failed", "containerStatuses": [{ "state": end }] });
+        for (volume, status, cancels, before, after) in [
+            ("pvc-copy", &running, true, "Retain", "Delete"),
+            ("pvc-copy", &refused, false, "Delete", "Retain"),
+            ("pvc-older", &copied, true, "Retain", "Retain"),
+            ("pvc-older", &copied, true, "Delete", "Delete"),
+            ("pvc-older", &running, true, "Delete", "Retain"),
+            ("pvc-older", &refused, true, "Delete", "Retain"),
+            ("pvc-older", &refused, false, "Delete", "Retain"),
         ] {
-            let (mut view, old) = (fenced(), || Some(Outcome::Old(why.to_owned())));
-            view.pods.clear();
+            let (mut view, rules) = (fenced(), Rules { cancels, ..RULES });
+            view.pods[0]["status"] = status.clone();
             view.claims[1] = claim("copy", volume);
             view.volumes[1]["metadata"]["name"] = json!(volume);
             view.volumes[1]["spec"]["persistentVolumeReclaimPolicy"] = json!(before);
-            if let Step::Patch(_, patch) = next(&view, old()) {
+            let Step::Patch(_, patch) = next_of(&view, record(None), rules) else {
+                panic!("{volume} {status}")
+            };
+            let failed = Record::of(&patch).unwrap().unwrap();
+            view.pods.clear();
+            if let Step::Patch(_, patch) = next_of(&view, failed.clone(), rules) {
                 view.volumes[1]["spec"] = patch["spec"].clone();
             }
             let policy = &view.volumes[1]["spec"]["persistentVolumeReclaimPolicy"];
-            assert_eq!(policy, after, "{volume} {why}");
-            assert!(matches!(next(&view, old()), Step::Delete(claim) if name(claim) == "copy"));
+            assert_eq!(policy, after, "{volume} {status}");
+            let step = next_of(&view, failed, rules);
+            assert!(matches!(step, Step::Delete(claim) if name(claim) == "copy"));
         }
     }
 
