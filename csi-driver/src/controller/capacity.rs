@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use ashlar_proto::placement::Placement;
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::device;
 
 use super::ControllerService;
 use super::create::the_only_pool;
@@ -155,7 +156,10 @@ fn available(
         let is_full = is_online && !disk.takes_replicas;
         let room = if is_full { 0 } else { room(spec, disk) };
         let domain = match spec.failure_domain() {
-            pb::FailureDomain::Disk => format!("{:?}", disk.disk_id),
+            pb::FailureDomain::Disk => match disk.labels.get(device::LABEL) {
+                Some(name) => format!("{}/{name}", disk.node_name),
+                None => format!("{:?}", disk.disk_id),
+            },
             pb::FailureDomain::Zone => node
                 .and_then(|n| n.labels.get(ZONE_KEY))
                 .cloned()
@@ -325,6 +329,20 @@ mod tests {
         assert_eq!(with(&disks, None, None), 0, "it is full");
         disks[..2].clone_from_slice(&[offline("a"), offline("b")]);
         assert_eq!(with(&disks, None, None), 0);
+    }
+
+    #[test]
+    fn the_partitions_of_a_device_are_one_failure_domain() {
+        let partition = |id, name: &str| pb::Disk {
+            disk_id: vec![id],
+            labels: [(device::LABEL.to_owned(), name.to_owned())].into(),
+            ..disk("a", 100, 0)
+        };
+        let mut pool = pool(2, 100);
+        (pool.spec.get_or_insert_default()).set_failure_domain(pb::FailureDomain::Disk);
+        let with = |disks: &[pb::Disk]| available(&pool, &[], disks, None, None, None);
+        assert_eq!(with(&[partition(1, "sda"), partition(2, "sda")]), 0);
+        assert_eq!(with(&[partition(1, "sda"), partition(2, "sdb")]), 100);
     }
 
     #[test]

@@ -56,6 +56,8 @@ pub(crate) enum Feature {
     VerifiedRemoval,
     Events,
     LockOwners,
+    /// The disks of one device are one failure domain.
+    Devices,
 }
 
 impl Feature {
@@ -82,6 +84,7 @@ impl Feature {
             Self::Extensions => 6,
             Self::FamilyMoves | Self::PoolSettings | Self::VerifiedRemoval => 7,
             Self::Events => 8,
+            Self::Devices => 9,
             // The protocol crate publishes these.
             Self::LockOwners => lock::LEVEL,
             Self::Floors => floor::LEVEL,

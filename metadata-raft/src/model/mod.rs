@@ -49,6 +49,7 @@ use std::sync::Arc;
 
 use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{ClusterId, DiskId, Epoch, NodeId, PoolId, VolumeId};
+use ashlar_proto::unstable::device;
 
 pub(crate) use self::action::{Action, Changes, Content};
 pub use self::apply::apply;
@@ -353,9 +354,16 @@ impl State {
         }
     }
 
-    /// The failure domain of a registered disk.
+    /// The failure domain of a registered disk. A device's domain is that of its first disk.
     pub fn domain_of(&self, level: FailureDomain, disk: DiskId) -> Option<Domain> {
-        let disk = self.topology.disks().get(&disk)?;
+        let mut disk = self.topology.disks().get(&disk)?;
+        if level == FailureDomain::Disk
+            && self.supports(Feature::Devices)
+            && let Some(name) = disk.labels.get(device::LABEL)
+        {
+            let mut neighbors = self.disks_of(disk.node).filter_map(|id| self.disk(id));
+            disk = neighbors.find(|d| d.labels.get(device::LABEL) == Some(name))?;
+        }
         Some(Domain::of(
             level,
             disk,

@@ -3,6 +3,7 @@
 pub mod affinity;
 pub mod backup_order;
 pub mod claims;
+pub mod device;
 pub mod lock;
 pub mod settings;
 pub mod size;

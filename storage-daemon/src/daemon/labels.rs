@@ -7,8 +7,10 @@ use std::path::Path;
 
 use ashlar_platform::disk::Media;
 use ashlar_proto::ids::DiskId;
+use ashlar_proto::unstable::device;
 
 use super::{Daemon, DiskReport};
+use crate::discover::devices::partitioned_device;
 use crate::error::IdentityError;
 
 /// Says what a disk is made of: `nvme`, `ssd` or `hdd`, or what an operator calls it.
@@ -84,7 +86,7 @@ impl Daemon {
             return Ok(None);
         };
         let told = self.file.lock().await.label(disk, |l| change.apply(l))?;
-        let labels = with_media(&path, told);
+        let labels = with_detected(&path, told);
         self.update_slot(&path, |slot| slot.labels = labels).await;
         self.changed.notify_one();
         let mut reports = self.reports().await.into_iter();
@@ -92,13 +94,16 @@ impl Daemon {
     }
 }
 
-/// Labels of a disk with what it is made of, unless an operator says that.
-pub(super) fn with_media(
+/// Adds a disk's media and a partition's device, unless an operator has set them.
+pub(super) fn with_detected(
     path: &Path,
     mut labels: BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
     if let Some(media) = Media::of(path).filter(|_| !labels.contains_key(MEDIA_LABEL)) {
         labels.insert(MEDIA_LABEL.to_owned(), media.to_string());
+    }
+    if let Some(name) = partitioned_device(path).filter(|_| labels.len() <= LABELS_MAX) {
+        labels.entry(device::LABEL.to_owned()).or_insert(name);
     }
     labels
 }
@@ -133,7 +138,7 @@ mod tests {
     #[test]
     fn what_an_operator_calls_a_disk_stays() {
         let named: BTreeMap<String, String> = [(MEDIA_LABEL.to_owned(), "tape".to_owned())].into();
-        assert_eq!(with_media(Path::new("/"), named.clone()), named);
-        assert!(with_media(Path::new("/not/there"), BTreeMap::new()).is_empty());
+        assert_eq!(with_detected(Path::new("/"), named.clone()), named);
+        assert!(with_detected(Path::new("/not/there"), BTreeMap::new()).is_empty());
     }
 }

@@ -331,7 +331,7 @@ impl Daemon {
         };
         let handle =
             Arc::new(blocking(path, move || DiskHandle::start_tracked(config, writes)).await?);
-        let labels = labels::with_media(path, told);
+        let labels = labels::with_detected(path, told);
         let mut state = handle.state();
         let served = Arc::clone(&handle);
         // Before it serves anybody it has written the next one.

@@ -51,6 +51,18 @@ impl Devices {
             _ => Ok(None),
         }
     }
+
+    pub(super) fn parent_name(&self, path: &Path) -> Option<String> {
+        let parent = self.parent(&(self.number_of)(path)?).ok()??;
+        let directory = self.sysfs.join("dev/block").join(parent.0);
+        let directory = directory.canonicalize().ok()?;
+        Some(directory.file_name()?.to_str()?.to_owned())
+    }
+}
+
+/// The kernel's name of the device that `path` is a partition of, such as `nvme0n1`.
+pub(crate) fn partitioned_device(path: &Path) -> Option<String> {
+    Devices::of_this_machine().parent_name(path)
 }
 
 fn read_number(directory: &Path) -> io::Result<DeviceNumber> {

@@ -10,7 +10,7 @@
 //! - Shortly after boot, so does a served disk that has not appeared yet. An enclosure or a
 //!   multipath device may come up later than the node.
 
-mod devices;
+pub(crate) mod devices;
 mod rescan;
 mod selector;
 pub(crate) mod shared_file;

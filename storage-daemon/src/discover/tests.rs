@@ -230,3 +230,12 @@ fn selectors_that_a_shell_would_read_differently_are_refused() {
         assert!(text.parse::<Selector>().is_err(), "{text}");
     }
 }
+
+#[test]
+fn only_a_partition_names_its_device() {
+    let machine = Machine::new();
+    let (disk, partition) = machine.system_disk();
+    let name = |path: &Path| machine.node.devices.parent_name(path);
+    assert_eq!(name(&partition).as_deref(), Some("nvme0n1"));
+    assert_eq!((name(&disk), name(&machine.file("image"))), (None, None));
+}

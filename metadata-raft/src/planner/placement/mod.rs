@@ -98,9 +98,12 @@ impl<'a> Candidate<'a> {
         disk: &'a Disk,
     ) -> Option<Self> {
         let node = state.node(disk.node)?;
-        spec.selects(disk, node).then(|| Self {
+        if !spec.selects(disk, node) {
+            return None;
+        }
+        Some(Self {
             disk,
-            domain: Arc::new(Domain::of(spec.failure_domain, disk, node)),
+            domain: Arc::new(state.domain_of(spec.failure_domain, disk.id)?),
             zone: node.labels.get(ZONE_LABEL).map(String::as_str),
             used: view.settled_bytes(disk.id),
             occupied: view.used_bytes(disk.id),
@@ -381,7 +384,7 @@ pub(super) fn domain_name(spec: &PoolSpec) -> &'static str {
     match spec.failure_domain {
         crate::model::FailureDomain::Node => "node",
         crate::model::FailureDomain::Zone => "zone",
-        crate::model::FailureDomain::Disk => "disk",
+        crate::model::FailureDomain::Disk => "device",
     }
 }
 

@@ -1,5 +1,5 @@
 //! Anti-affinity: separates replicas of a group that share a failure domain. This happens when a
-//! disk changes nodes, a node changes zones, or a pool changes its failure domain.
+//! disk changes nodes or devices, a node changes zones, or a pool changes its failure domain.
 //!
 //! Invariants:
 //! - Only fully in-sync volumes on live, schedulable disks move. Others have more urgent work.
@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_proto::ids::{DiskId, PoolId, VolumeId};
 
 use super::is_steady;
-use crate::model::{FailureDomain, Replica, State, Volume};
+use crate::model::{Replica, State, Volume};
 use crate::planner::DiskView;
 
 /// Volumes looked at in a round.
@@ -76,7 +76,7 @@ fn to_leave(
     let level = state.pool(volume.pool)?.spec.failure_domain;
     let is_fit = |r: &Replica| view.alive(r.disk) && !unfit(r.disk);
     let may_move = is_steady(state, volume) && volume.groups.iter().flatten().all(is_fit);
-    if level == FailureDomain::Disk || !may_move {
+    if !may_move {
         return None;
     }
     volume.groups.iter().find_map(|group| {

@@ -2,6 +2,7 @@
 
 pub(super) mod anti_affinity;
 pub(super) mod clones;
+mod devices;
 pub(super) mod drain_and_rebalance;
 mod families;
 mod last_replica;
