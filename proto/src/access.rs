@@ -252,7 +252,7 @@ pub const PROCEDURES: &[Procedure] = &[
     changes("ashlar.control.v1.Locks/AcquireLock", BACKUP_WORKERS),
     reads("ashlar.control.v1.Locks/RenewLock", BACKUP_WORKERS),
     changes("ashlar.control.v1.Locks/DiscardLocked", ADMINS),
-    reads("ashlar.control.v1.Disks/ReportUnserved", NODES),
+    reads("ashlar.control.v1.Disks/ReportDisks", NODES),
     reads("ashlar.control.v1.Shares/ReportUnservedShares", CONTROLLERS),
     reads("ashlar.raft.v1.Raft/AppendEntries", MEMBERS),
     reads("ashlar.raft.v1.Raft/Vote", MEMBERS),

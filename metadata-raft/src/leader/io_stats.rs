@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use ashlar_proto::ids::{ClientId, DiskId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::control::CacheShortage;
 
 use crate::dashboard::view::{Rates, Sample};
 use crate::model::{State, Volume};
@@ -67,6 +68,7 @@ struct Meter {
     /// When the bad block count last rose.
     last_bad_block: Option<Instant>,
     rebuilds: Vec<pb::RebuildPace>,
+    cache_shortage: Option<(Instant, CacheShortage)>,
 }
 
 impl IoStatsBoard {
@@ -112,8 +114,20 @@ impl IoStatsBoard {
             bad_blocks: status.bad_blocks_found,
             last_bad_block: None,
             rebuilds: Vec::new(),
+            cache_shortage: None,
         });
         meter.hear(now, counters, status);
+    }
+
+    /// Replaces the cache shortages of a node's disks.
+    pub(crate) fn hear_caches(&self, now: Instant, disks: &[DiskId], shortages: &[CacheShortage]) {
+        let mut board = self.lock();
+        for disk in disks {
+            if let Some(meter) = board.disks.get_mut(disk) {
+                let shortage = shortages.iter().find(|s| s.disk_id == disk.0);
+                meter.cache_shortage = shortage.map(|shortage| (now, shortage.clone()));
+            }
+        }
     }
 }
 
@@ -165,6 +179,12 @@ impl IoStats {
     pub fn disk(&self, disk: DiskId) -> (Rates, u64) {
         let meter = self.disks.get(&disk);
         meter.map_or_else(Default::default, |m| (m.rates, m.bad_blocks))
+    }
+
+    /// A disk's recently reported cache shortage.
+    pub(crate) fn cache_shortage(&self, now: Instant, disk: DiskId) -> Option<&CacheShortage> {
+        let (at, shortage) = self.disks.get(&disk)?.cache_shortage.as_ref()?;
+        (now.saturating_duration_since(*at) < FRESH).then_some(shortage)
     }
 
     /// Whether a disk found bad blocks within a time.
@@ -320,6 +340,24 @@ mod tests {
                 .lock()
                 .has_new_bad_blocks(began + 7 * SECOND, disk, SECOND)
         );
+    }
+
+    #[test]
+    fn a_cache_shortage_ends_with_its_nodes_next_report_or_expires() {
+        let (now, disk, other) = (Instant::now(), DiskId([1; 16]), DiskId([2; 16]));
+        let board = IoStatsBoard::default();
+        board.hear_disk(now, disk, &pb::DiskStatus::default());
+        let report = [CacheShortage {
+            disk_id: disk.to_vec(),
+            ..CacheShortage::default()
+        }];
+        let is_short = |at| board.lock().cache_shortage(at, disk).is_some();
+        board.hear_caches(now, &[other], &report);
+        assert!(!is_short(now), "the disk is another node's");
+        board.hear_caches(now, &[disk], &report);
+        assert!(is_short(now) && !is_short(now + FRESH));
+        board.hear_caches(now, &[disk], &[]);
+        assert!(!is_short(now));
     }
 
     #[test]

@@ -164,7 +164,7 @@ routed_control!(Shares {
 });
 
 routed_control!(Disks {
-    unserved::report_unserved: ReportUnservedRequest => ReportUnservedResponse;
+    unserved::report_disks: ReportDisksRequest => ReportDisksResponse;
 });
 
 routed! {

@@ -263,7 +263,7 @@ impl Daemon {
         }
         tokio::spawn(Arc::clone(self).reopen_failed_disks(reopen::PAUSE));
         tokio::spawn(Arc::clone(self).watch_host_files());
-        tokio::spawn(Arc::clone(self).report_unserved());
+        tokio::spawn(Arc::clone(self).report_disks());
         let daemon = Arc::clone(self);
         tokio::spawn(async move { daemon.refuse_foreign_disks().await });
     }

@@ -1,4 +1,5 @@
-//! Disks of other clusters, and reports of those that are not served, whose reasons status gives.
+//! Disks of other clusters, and the report of what heartbeats have no field for: disks that are not
+//! served, and caches that are too small.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,8 +7,8 @@ use std::time::Duration;
 use ashlar_platform::grpc::{ConnectOptions, FailoverClient, RetryLimit, RetryPolicy};
 use ashlar_platform::unstable::{ClusterBinding, call_any_service};
 use ashlar_proto::ids::{ClusterId, DiskId};
-use ashlar_proto::unstable::control::ReportUnservedRequest;
 use ashlar_proto::unstable::control::disks_client::DisksClient;
+use ashlar_proto::unstable::control::{CacheShortage, ReportDisksRequest};
 
 use super::paths::superblocks;
 use super::{Daemon, DiskState, Slot};
@@ -46,13 +47,13 @@ impl Daemon {
         slots.values().filter(is_foreign).map(|s| s.disk).collect()
     }
 
-    pub(super) async fn report_unserved(self: Arc<Self>) {
+    pub(super) async fn report_disks(self: Arc<Self>) {
         let (addresses, tls) = (&self.config.metadata, self.config.tls.clone());
         let binding = ClusterBinding::of(addresses);
         let Ok(client) = FailoverClient::new(addresses, tls, ConnectOptions::default()) else {
             return;
         };
-        let (mut reported, mut age) = (Vec::new(), 0);
+        let (mut reported, mut age) = ((Vec::new(), Vec::new()), 0);
         loop {
             tokio::time::sleep(CHECK_PERIOD).await;
             let (cluster, reasons) = match (binding.id(), binding.outvoted_by()) {
@@ -61,22 +62,41 @@ impl Daemon {
                 (Some(own), Some(other)) => (other, self.kept_disks(&binding, own).await),
             };
             age += 1;
-            if reasons == reported && (reasons.is_empty() || age < CHECKS_PER_REPORT) {
+            let shortages = self.cache_shortages().await;
+            let is_empty = reasons.is_empty() && shortages.is_empty();
+            let report = (reasons, shortages);
+            if report == reported && (is_empty || age < CHECKS_PER_REPORT) {
                 continue;
             }
-            (reported, age) = (reasons, 0);
-            let request = ReportUnservedRequest {
+            (reported, age) = (report, 0);
+            let request = ReportDisksRequest {
                 cluster_id: cluster.to_vec(),
                 node_name: self.config.node_name.clone(),
-                reasons: reported.clone(),
+                unserved: reported.0.clone(),
+                cache_shortages: reported.1.clone(),
             };
             let send = |channel| {
                 let request = request.clone();
-                async move { DisksClient::new(channel).report_unserved(request).await }
+                async move { DisksClient::new(channel).report_disks(request).await }
             };
             // An older member lacks the RPC, and another cluster's response counts as an error.
-            let _ = call_any_service(&client, &POLICY, "report unserved disks", send).await;
+            let _ = call_any_service(&client, &POLICY, "report disks", send).await;
         }
+    }
+
+    async fn cache_shortages(&self) -> Vec<CacheShortage> {
+        let disks = self.disks.lock().await;
+        let shortages = disks.values().filter_map(|slot| {
+            let shortage = slot.handle.as_ref()?.cache_shortage()?;
+            Some(CacheShortage {
+                disk_id: slot.disk.to_vec(),
+                miss_percent: shortage.miss_percent,
+                active_bytes: shortage.active_bytes,
+                cache_bytes: shortage.cache_bytes,
+                needed_cache_bytes: shortage.needed_cache_bytes,
+            })
+        });
+        shortages.collect()
     }
 
     /// Why disks could not be opened.

@@ -26,6 +26,7 @@ use super::simulated::DiskPort;
 use crate::engine::{AdminReply, AdminRequest};
 use crate::error::DiskError;
 use crate::host_file::WriteTracker;
+use crate::store::CacheShortage;
 
 /// Administrative requests that may wait for a disk's thread.
 const CONTROL_QUEUE: usize = 64;
@@ -54,6 +55,7 @@ pub struct DiskHandle {
     /// `None`: the simulator polls the channel.
     waker: Option<Waker>,
     state: watch::Receiver<DiskState>,
+    cache_shortage: watch::Receiver<Option<CacheShortage>>,
     thread: Mutex<Option<JoinHandle<()>>>,
     path: PathBuf,
     /// See [`DiskThreadConfig::failure_note`].
@@ -81,6 +83,7 @@ impl DiskHandle {
         };
         let (control, receiver) = sync_channel(CONTROL_QUEUE);
         let (publish, state) = watch::channel(DiskState::Opening);
+        let (publish_shortage, cache_shortage) = watch::channel(None);
         // The reactor is made on the thread that uses it; its waker comes back once.
         let (ready, made) = sync_channel::<Result<Waker, DiskError>>(1);
         let name = path
@@ -97,6 +100,7 @@ impl DiskHandle {
                     }
                     Ok(mut thread) => {
                         thread.writes = writes;
+                        thread.cache_shortage = publish_shortage;
                         let _ = ready.send(Ok(thread.waker()));
                         thread.run(&receiver);
                     }
@@ -111,6 +115,7 @@ impl DiskHandle {
             control: Some(control),
             waker: Some(waker),
             state,
+            cache_shortage,
             thread: Mutex::new(Some(thread)),
             path,
             failure_note,
@@ -130,6 +135,7 @@ impl DiskHandle {
             control: Some(control),
             waker: None,
             state: port.state.subscribe(),
+            cache_shortage: watch::channel(None).1,
             thread: Mutex::new(None),
             path: PathBuf::new(),
             failure_note: None,
@@ -140,6 +146,12 @@ impl DiskHandle {
     /// What the thread publishes.
     pub fn state(&self) -> watch::Receiver<DiskState> {
         self.state.clone()
+    }
+
+    /// The shortage of a serving disk's sector cache, as of its last status.
+    pub(crate) fn cache_shortage(&self) -> Option<CacheShortage> {
+        let is_serving = matches!(*self.state.borrow(), DiskState::Serving { .. });
+        self.cache_shortage.borrow().filter(|_| is_serving)
     }
 
     /// Asks the thread.
@@ -310,6 +322,7 @@ mod tests {
             control: Some(control),
             waker: None,
             state,
+            cache_shortage: watch::channel(None).1,
             thread: Mutex::new(Some(thread)),
             path: "/dev/none".into(),
             failure_note: Some(note.clone()),

@@ -60,6 +60,7 @@ mod writeback;
 
 pub use api::*;
 pub(crate) use damage::Damage;
+pub(crate) use index::sector_cache::CacheShortage;
 pub use listing::accounting::{SpaceOrder, SpacePart, SpaceShare};
 pub use pressure::{Job, Pressure};
 pub use space::usage::DiskSpace;
@@ -204,6 +205,10 @@ impl Store {
     pub fn step(&mut self, now: Time, event: StoreEvent, out: &mut Vec<StoreCommand>) {
         self.device.now = self.device.now.max(now);
         self.contents.cache.now = self.device.now;
+        self.contents.cache.working_set.advance(self.device.now);
+        if matches!(event, StoreEvent::Disk(_)) {
+            self.contents.cache.working_set.on_request();
+        }
         let first = out.len();
         self.on_event(event, out);
         if let Some(statement) = invariant::take_violation() {
@@ -338,6 +343,11 @@ impl Store {
             cache_misses: self.contents.cache.misses,
             ..self.device.stats
         }
+    }
+
+    /// The cache size that the data in use needs, if its misses are costly.
+    pub(crate) fn cache_shortage(&self) -> Option<CacheShortage> {
+        self.contents.cache.shortage()
     }
 
     /// Maximum data blocks in a `PullApply`: a power of two that fits the WAL even if no page is

@@ -56,7 +56,12 @@ pub async fn run(args: &TopArgs, context: &mut Context) -> Result<()> {
     if args.once || !io::stdout().is_terminal() {
         Grid::volumes(&sample).print(*output)?;
         output.text("")?;
-        return Grid::disks(&sample).print(*output);
+        Grid::disks(&sample).print(*output)?;
+        if let Some(hint) = sample.cache_hint() {
+            output.text("")?;
+            output.text(&hint)?;
+        }
+        return Ok(());
     }
     let result = live(args, metadata, Screen::new(sample, args.sort)).await;
     result.context(|| "use the terminal".to_owned())

@@ -1,10 +1,13 @@
 //! One sample of the cluster's I/O statistics. It is also the JSON output of `top`.
 
-use metadata_raft::dashboard::view::{Disk, Nodes, Overview, Rates, Volume, Volumes};
+use ashlar_platform::terminal::escape;
+use metadata_raft::dashboard::view::{Disk, Overview, Rates, Volume, Volumes};
+use metadata_raft::unstable::{CacheShortage, NodesReport};
 use serde::Serialize;
 
 use crate::client::Metadata;
 use crate::error::Result;
+use crate::size;
 
 /// The largest page of volumes that the leader returns.
 pub const VOLUMES_MAX: u64 = 500;
@@ -53,6 +56,8 @@ pub struct Sample {
     pub volumes_total: u64,
     pub volumes: Vec<Volume>,
     pub disks: Vec<DiskRow>,
+    /// The largest need first.
+    pub cache_shortages: Vec<CacheShortage>,
 }
 
 impl Sample {
@@ -71,7 +76,7 @@ impl Sample {
         ];
         let overview: Overview = metadata.view("overview", &[]).await?;
         let volumes: Volumes = metadata.view("volumes", &query).await?;
-        let nodes: Nodes = metadata.view("nodes", &[]).await?;
+        let nodes: NodesReport = metadata.view("nodes", &[]).await?;
         let mut disks = Vec::new();
         for node in nodes.nodes {
             disks.extend(node.disks.into_iter().map(|disk| DiskRow {
@@ -91,6 +96,27 @@ impl Sample {
             volumes_total: volumes.total,
             volumes: volumes.volumes,
             disks,
+            cache_shortages: nodes.cache_shortages,
         })
+    }
+
+    /// The advice for the disk that needs the largest cache.
+    pub fn cache_hint(&self) -> Option<String> {
+        let (worst, others) = self.cache_shortages.split_first()?;
+        let others = match others.len() {
+            0 => String::new(),
+            1 => " That also suffices for 1 other disk with misses.".to_owned(),
+            count => format!(" That also suffices for {count} other disks with misses."),
+        };
+        Some(escape(&format!(
+            "Cache misses take {}% of the requests of {}:{}. To cover its {} in use, raise \
+             --cache-mib (chart: storage.cacheMiBPerDisk) from {} to {}.{others}",
+            worst.miss_percent,
+            worst.node,
+            worst.path,
+            size::format(worst.active_bytes),
+            worst.cache_bytes >> 20,
+            worst.needed_cache_bytes >> 20,
+        )))
     }
 }

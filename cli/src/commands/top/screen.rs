@@ -92,8 +92,19 @@ impl Screen {
                 return frame.render_widget(wrapped(text).red(), body);
             }
         };
-        let [header, table] =
-            Layout::vertical([Constraint::Length(2), Constraint::Fill(1)]).areas(body);
+        let hint = sample.cache_hint().unwrap_or_default();
+        // Wrapping at words may take one more line.
+        let hint_lines = match hint.len() as u16 {
+            0 => 0,
+            length => length.div_ceil(body.width.max(1)) + 1,
+        };
+        let [header, advice, table] = Layout::vertical([
+            Constraint::Length(2),
+            Constraint::Length(hint_lines),
+            Constraint::Fill(1),
+        ])
+        .areas(body);
+        frame.render_widget(wrapped(hint).yellow(), advice);
         let (grid, count) = match self.show_disks {
             true => (
                 Grid::disks(sample),
@@ -125,8 +136,10 @@ impl Screen {
 }
 
 #[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use metadata_raft::dashboard::view::{Disk, Health, Rates, Volume};
+    use metadata_raft::unstable::CacheShortage;
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
 
@@ -168,6 +181,7 @@ mod tests {
             volumes_total: 100,
             volumes: vec![volume; 100],
             disks: vec![DiskRow { node, disk }],
+            cache_shortages: Vec::new(),
         };
         Screen::new(sample, Sort::Iops)
     }
@@ -200,6 +214,29 @@ mod tests {
             let text = render(&screen, 80, 24);
             let row = format!("node-1:{name} offline {io} 10000 1023.5 GiB 1023.5 TiB");
             assert!(text.contains(&row), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_cache_hint_is_shown_whole_above_the_table() {
+        let shortage = CacheShortage {
+            node: "node-1".to_owned(),
+            path: "/dev/nvme1n1".to_owned(),
+            miss_percent: 43,
+            active_bytes: 200 << 30,
+            cache_bytes: 128 << 20,
+            needed_cache_bytes: 576 << 20,
+            ..CacheShortage::default()
+        };
+        let mut screen = busy("data");
+        screen.sample.as_mut().unwrap().cache_shortages = vec![shortage; 3];
+        let hint = "Cache misses take 43% of the requests of node-1:/dev/nvme1n1. To cover its \
+                    200 GiB in use, raise --cache-mib (chart: storage.cacheMiBPerDisk) from 128 to \
+                    576. That also suffices for 2 other disks with misses. VOLUME";
+        let text = render(&screen, 80, 24);
+        assert!(text.contains(hint), "{text}");
+        for size in 0..12 {
+            render(&screen, size, size);
         }
     }
 

@@ -1,10 +1,10 @@
 // Nodes, disks and rebuilds.
 
-/** @import { Child, Disk, StorageNode, View } from "./types.js" */
+/** @import { CacheShortage, Child, Disk, StorageNode, View } from "./types.js" */
 import { get } from "./api.js";
 import { h } from "./dom.js";
-import { count, lasting, many, speed, whole } from "./format.js";
-import { action, buttons, fullness, mono, notice, pill, soft, table } from "./widgets.js";
+import { bytes, count, lasting, many, speed, whole } from "./format.js";
+import { action, buttons, fullness, mono, notice, pill, soft, table, withCode } from "./widgets.js";
 
 /** @type {(part: Disk | StorageNode) => Child} */
 const states = (part) => [pill(part.state), " ", part.service !== "in_use" && pill(part.service)];
@@ -38,11 +38,28 @@ function nodeRows(node) {
   });
 }
 
+/**
+ * The advice for the disk that needs the largest cache.
+ * @type {(shortages?: CacheShortage[]) => Child}
+ */
+function cacheNotice([worst, ...others] = []) {
+  if (!worst) return null;
+  return notice(
+    `Cache misses take ${worst.miss_percent} % of the requests of ${worst.node}:${worst.path}. `,
+    `To cover its ${bytes(worst.active_bytes)} in use, `,
+    withCode("raise `--cache-mib` (chart: `storage.cacheMiBPerDisk`) "),
+    `from ${worst.cache_bytes / 2 ** 20} to ${worst.needed_cache_bytes / 2 ** 20}.`,
+    others.length > 0 && ` That also suffices for ${many(others.length, "other disk", "other disks")} with misses.`,
+  );
+}
+
 /** @type {View} */
 export const nodes = {
   async body() {
-    const rows = (await get("nodes")).nodes.flatMap(nodeRows);
+    const found = await get("nodes");
+    const rows = found.nodes.flatMap(nodeRows);
     return [
+      cacheNotice(found.cache_shortages),
       table(
         "Nodes and disks",
         [

@@ -88,6 +88,15 @@ export interface Disk {
   bad_blocks_found: number;
 }
 
+export interface CacheShortage {
+  node: string;
+  path: string;
+  miss_percent: number;
+  active_bytes: number;
+  cache_bytes: number;
+  needed_cache_bytes: number;
+}
+
 export interface StorageNode {
   name: string;
   zone: string;
@@ -182,7 +191,7 @@ export interface Responses {
   member: Member;
   history: { samples: Sample[] };
   upgrade: { summary: string };
-  nodes: { nodes: StorageNode[] };
+  nodes: { nodes: StorageNode[]; cache_shortages?: CacheShortage[] };
   volumes: { total: number; page: number; page_size: number; volumes: Volume[] };
   volume: Volume & {
     kind: string;

@@ -8,7 +8,7 @@ use ashlar_proto::ids::{DiskId, NodeId, SnapshotId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::unstable::control::{
     AcquireLockRequest, DiscardLockedRequest, FinalizeRequest, LockMode, RenewLockRequest,
-    ReportUnservedRequest, ReportUnservedSharesRequest,
+    ReportDisksRequest, ReportUnservedSharesRequest,
 };
 
 use crate::model::{Departure, State, validate};
@@ -258,8 +258,8 @@ impl Scoped for DiscardLockedRequest {
     }
 }
 
-impl Scoped for ReportUnservedRequest {
-    const METHOD: &'static str = "ashlar.control.v1.Disks/ReportUnserved";
+impl Scoped for ReportDisksRequest {
+    const METHOD: &'static str = "ashlar.control.v1.Disks/ReportDisks";
 
     fn scope(&self) -> Scope<'_> {
         let name = &self.node_name;

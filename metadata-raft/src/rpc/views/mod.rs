@@ -10,7 +10,7 @@
 mod events;
 mod explain;
 mod member;
-mod nodes;
+pub(crate) mod nodes;
 pub(crate) mod overview;
 mod protection;
 mod query;

@@ -1,6 +1,9 @@
 //! `v1/nodes`: nodes and their disks.
 
+use std::cmp::Reverse;
+
 use ashlar_proto::ids::NodeId;
+use serde::{Deserialize, Serialize};
 
 use super::Scene;
 use crate::dashboard::view;
@@ -8,11 +11,58 @@ use crate::health::status::only_attaches;
 use crate::model::{Disk, Node, Part, Service, ZONE_LABEL};
 use crate::planner::DiskView as _;
 
-/// By name.
-pub(super) fn all(scene: &Scene<'_>) -> view::Nodes {
+/// The whole view, of which [`view::Nodes`] is a part.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct NodesReport {
+    /// By name.
+    pub nodes: Vec<view::Node>,
+    /// The largest need first. An older leader omits it.
+    #[serde(default)]
+    pub cache_shortages: Vec<CacheShortage>,
+}
+
+/// A busy disk whose sector cache is too small for the data in use.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct CacheShortage {
+    /// The disk.
+    pub disk_id: String,
+    /// The name of its node.
+    pub node: String,
+    /// Its path there.
+    pub path: String,
+    /// Cache misses, as a share of the requests to the device.
+    pub miss_percent: u32,
+    /// The data in use.
+    pub active_bytes: u64,
+    /// The size of the cache.
+    pub cache_bytes: u64,
+    /// The size that would cover the data in use.
+    pub needed_cache_bytes: u64,
+}
+
+pub(super) fn all(scene: &Scene<'_>) -> NodesReport {
     let mut nodes: Vec<_> = scene.state.nodes().map(|n| node(scene, n)).collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
-    view::Nodes { nodes }
+    let disks = scene.state.disks();
+    let mut cache_shortages: Vec<_> = disks.filter_map(|d| cache_shortage(scene, d)).collect();
+    cache_shortages.sort_by_key(|shortage| Reverse(shortage.needed_cache_bytes));
+    NodesReport {
+        nodes,
+        cache_shortages,
+    }
+}
+
+fn cache_shortage(scene: &Scene<'_>, disk: &Disk) -> Option<CacheShortage> {
+    let reported = scene.board.cache_shortage(scene.view.now, disk.id)?;
+    Some(CacheShortage {
+        disk_id: disk.id.to_string(),
+        node: scene.state.node(disk.node)?.name.clone(),
+        path: disk.path.clone(),
+        miss_percent: reported.miss_percent,
+        active_bytes: reported.active_bytes,
+        cache_bytes: reported.cache_bytes,
+        needed_cache_bytes: reported.needed_cache_bytes,
+    })
 }
 
 /// `alive`, `silent` or `attach_only`.

@@ -13,7 +13,7 @@ use crate::process_mutants::ProcessMutant;
 
 const CHECKED: [&str; 2] = ["/ashlar.metadata.v1.Metadata/", "/ashlar.control.v1."];
 /// Calls that are meant for strangers too.
-const EXEMPT: [&str; 2] = ["/GetCluster", "/ReportUnserved"];
+const EXEMPT: [&str; 2] = ["/GetCluster", "/ReportDisks"];
 
 /// What a member knows of its cluster.
 #[derive(Clone, Copy, Debug)]

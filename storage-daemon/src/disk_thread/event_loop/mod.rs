@@ -49,7 +49,7 @@ use crate::engine::{
 };
 use crate::error::DiskError;
 use crate::host_file::{WriteTracker, is_out_of_space};
-use crate::store::{Job, Pressure, Store, StoreCommand, StoreEvent, StoreIdentity};
+use crate::store::{CacheShortage, Job, Pressure, Store, StoreCommand, StoreEvent, StoreIdentity};
 
 /// How long a stopping thread still sends what it has answered.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
@@ -134,6 +134,8 @@ pub(super) struct DiskThread {
     /// For the engine: read once for all that one wait brought.
     now: Time,
     publish: watch::Sender<DiskState>,
+    /// Updated with each status.
+    pub(super) cache_shortage: watch::Sender<Option<CacheShortage>>,
     listeners: Vec<ListenerId>,
     clients: FxHashMap<ConnectionId, Client>,
     /// Who connected last, and until when it has to greet.
@@ -208,6 +210,7 @@ impl DiskThread {
                 .with_rebuild_rate(config.rebuild_bytes_per_second),
             now,
             publish,
+            cache_shortage: watch::Sender::default(),
             listeners: Vec::new(),
             clients: FxHashMap::default(),
             hello_deadlines: VecDeque::new(),
@@ -496,6 +499,8 @@ impl DiskThread {
             EngineCommand::Admin { tag, mut reply } => {
                 if let AdminReply::Status(status) = &mut reply {
                     status.hung = self.probe.watchdog.is_hung();
+                    let shortage = self.engine.store().cache_shortage();
+                    self.cache_shortage.send_replace(shortage);
                 }
                 if let Some(answer) = self.waiting.remove(&tag) {
                     // Whoever asked may have given up.

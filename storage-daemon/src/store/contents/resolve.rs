@@ -10,7 +10,7 @@
 //! - The search runs downwards, visits only layers that may have the block, and stops when no lower
 //!   layer can be newer.
 
-use ashlar_proto::ids::Version;
+use ashlar_proto::ids::{SnapshotNumber, Version};
 use ashlar_proto::wire::{self, BlockState};
 
 use super::Contents;
@@ -217,8 +217,9 @@ impl Contents {
         block: u16,
     ) -> Result<Resolved, u32> {
         self.cache.is_client_read = true;
+        self.cache.is_head_read = read.snapshot == SnapshotNumber::HEAD && !read.exact_layer;
         let found = self.resolve(slot, read, block);
-        self.cache.is_client_read = false;
+        (self.cache.is_client_read, self.cache.is_head_read) = (false, false);
         found
     }
 

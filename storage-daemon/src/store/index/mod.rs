@@ -30,6 +30,7 @@ mod sector_codec;
 mod slot;
 pub(super) mod tombstones;
 pub(super) mod trims;
+mod working_set;
 
 use std::collections::hash_map::Entry;
 

@@ -17,10 +17,11 @@ use std::time::Duration;
 use ashlar_platform::clock::Time;
 use ashlar_platform::invariant;
 use ashlar_platform::prefetch::prefetch;
-use ashlar_proto::ids::BLOCK_SIZE;
+use ashlar_proto::ids::{BLOCK_SIZE, PAGE_SIZE};
 
 use super::clock::Clock;
 use super::sector_codec::Compressed;
+use super::working_set::WorkingSet;
 use crate::format::{
     Fragment, PAGE_SECTOR_BYTES, PackSector, PageBlock, PageSector, Sector, StoredState,
 };
@@ -30,6 +31,12 @@ pub(crate) const SECTORS_PER_BLOCK: u32 = (BLOCK_SIZE / PAGE_SECTOR_BYTES) as u3
 
 /// What a block costs beside its bytes: its entry, its position and its allocation.
 const OVERHEAD_BYTES: usize = 64;
+
+/// What a raw block costs.
+const RAW_BYTES: usize = BLOCK_SIZE + OVERHEAD_BYTES;
+
+/// What a compressed block typically costs.
+const COMPRESSED_BYTES: usize = 1300;
 
 /// A full cache compresses one in so many new blocks, and drops the others. Most reads of a very large
 /// disk miss, and would otherwise pay for a compression that serves no hit.
@@ -95,6 +102,18 @@ pub(crate) enum Lookup<'a> {
     Sector(&'a [u8]),
 }
 
+/// The state of a cache that is too small for the data in use, on a busy disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct CacheShortage {
+    /// The misses of client reads, as a share of the requests to the device.
+    pub(crate) miss_percent: u32,
+    /// The data whose sector blocks are in use.
+    pub(crate) active_bytes: u64,
+    pub(crate) cache_bytes: u64,
+    /// Whole MiB.
+    pub(crate) needed_cache_bytes: u64,
+}
+
 /// See the module.
 pub(crate) struct SectorCache {
     raw: Clock<Slot>,
@@ -114,6 +133,9 @@ pub(crate) struct SectorCache {
     pub(crate) now: Time,
     /// Set during the lookups of a client read.
     pub(crate) is_client_read: bool,
+    /// Set if that read is of a volume's head, unlike those of scrubs, rebuilds and backups.
+    pub(crate) is_head_read: bool,
+    pub(crate) working_set: WorkingSet,
     pub(crate) hits: u64,
     pub(crate) misses: u64,
 }
@@ -132,9 +154,26 @@ impl SectorCache {
             salt: 0,
             now: Time(0),
             is_client_read: false,
+            is_head_read: false,
+            working_set: WorkingSet::default(),
             hits: 0,
             misses: 0,
         }
+    }
+
+    /// The size that the data in use needs, if its misses are costly.
+    pub(crate) fn shortage(&self) -> Option<CacheShortage> {
+        let thrashing = self.working_set.thrashing?;
+        let measured = self.compressed_bytes.checked_div(self.compressed.len());
+        let needed = thrashing.blocks * measured.unwrap_or(COMPRESSED_BYTES) as u64
+            + (self.capacity * RAW_BYTES) as u64;
+        (needed > self.budget as u64).then(|| CacheShortage {
+            miss_percent: thrashing.miss_percent,
+            active_bytes: thrashing.blocks * u64::from(SECTORS_PER_BLOCK) * PAGE_SIZE as u64,
+            cache_bytes: self.budget as u64,
+            // The margin is for the sampling error and for pinned blocks.
+            needed_cache_bytes: (needed + needed / 8).next_multiple_of(1 << 20),
+        })
     }
 
     /// A request that has read `asked` blocks needs so many more. If that is twice what there is room for, some of them are
@@ -233,7 +272,6 @@ impl SectorCache {
 
     /// Makes room for one more raw block.
     fn shrink(&mut self) {
-        const RAW_BYTES: usize = BLOCK_SIZE + OVERHEAD_BYTES;
         while (self.raw.len() + 1) * RAW_BYTES + self.compressed_bytes > self.budget {
             if self.raw.len() - self.pinned >= self.capacity
                 && let Some((block, slot)) = self.raw.evict(|slot| slot.pins == 0)
@@ -347,9 +385,15 @@ impl SectorCache {
         fragment: Fragment,
         index: u8,
     ) -> Result<Option<PageBlock>, u32> {
-        Ok(self
-            .verified(fragment.physical)?
-            .and_then(|bytes| block_in(bytes, owner, fragment, index)))
+        let page = fragment.physical;
+        let found = (self.verified(page))
+            .map(|sector| sector.and_then(|bytes| block_in(bytes, owner, fragment, index)));
+        match (self.is_head_read, &found) {
+            (true, Ok(_)) => self.working_set.on_hit(page),
+            (true, Err(_)) => self.working_set.on_miss(page),
+            (false, _) => {}
+        }
+        found
     }
 }
 
@@ -417,6 +461,7 @@ impl SectorCache {
 }
 
 #[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use ashlar_platform::sim::Rng;
     use ashlar_proto::ids::{ChunkIndex, Version, VolumeId};
@@ -475,6 +520,56 @@ mod tests {
             assert!(cache.raw.len() * BLOCK_SIZE + cache.compressed_bytes <= cache.budget);
         }
         assert!(misses <= 2000, "{misses}");
+    }
+
+    /// Reads pages at random for 10 s, and returns the number of misses.
+    fn read_at_random(
+        cache: &mut SectorCache,
+        disk: &[[u8; PAGE_SECTOR_BYTES]],
+        rng: &mut Rng,
+    ) -> u32 {
+        let mut misses = 0;
+        cache.is_head_read = true;
+        cache.working_set.advance(cache.now);
+        for _ in 0..disk.len() {
+            let page = rng.below(disk.len() as u64) as u32;
+            let fragment = Fragment::data_page(0, 0, page, &[]);
+            while let Err(block) = cache.stored_block((1, 0), fragment, 0) {
+                let sectors = &disk[block as usize * 8..][..8];
+                cache.insert(block, Some(sectors.as_flattened()), 3);
+                cache.working_set.on_request();
+                misses += 1;
+            }
+            cache.working_set.on_request();
+        }
+        cache.now = cache.now.after(Duration::from_secs(10));
+        cache.working_set.advance(cache.now);
+        misses
+    }
+
+    #[test]
+    fn the_size_that_a_shortage_names_ends_the_misses() {
+        let (mut rng, mut disk) = (Rng::new(1), vec![[0; PAGE_SECTOR_BYTES]; 16384]);
+        for (page, bytes) in (0..).zip(&mut disk) {
+            aged(page, &mut rng).encode_into(bytes, 3);
+        }
+        let cache_of = |budget| SectorCache {
+            budget,
+            ..SectorCache::tiny(8)
+        };
+        let mut small = cache_of(256 << 10);
+        for _ in 0..2 {
+            read_at_random(&mut small, &disk, &mut rng);
+        }
+        let shortage = small.shortage().unwrap();
+        assert_eq!(shortage.active_bytes, 1 << 30);
+        assert!((45..50).contains(&shortage.miss_percent), "{shortage:?}");
+        assert_eq!(shortage.needed_cache_bytes, 3 << 20);
+
+        let mut raised = cache_of(3 << 20);
+        let misses = read_at_random(&mut raised, &disk, &mut rng);
+        assert!(misses <= 2048, "each block misses once: {misses}");
+        assert_eq!(raised.shortage(), None);
     }
 
     #[test]

@@ -182,6 +182,9 @@ impl Pass {
             return;
         }
         self.queue_data(device, &mut draft, home);
+        if let Some(physical) = old_home.filter(|_| old_home == home) {
+            cache.working_set.on_overwrite(physical);
+        }
 
         device.sector_generation += 1;
         let difference = match planted(PlantedBug::FingerprintKept) {

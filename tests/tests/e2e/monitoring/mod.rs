@@ -1,5 +1,6 @@
 //! Health, metrics, traces and the dashboard.
 
+mod cache_hint;
 mod dashboard;
 mod events;
 mod evidence;
