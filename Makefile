@@ -114,8 +114,8 @@ bench-counts: build ## Count the instructions per request, against release 0.2.0
 	@.ci/build-old-release.sh $(TARGET)/counts-baseline release 0.2
 	@$(BIN)/ashlar-bench counts --baseline $(TARGET)/counts-baseline --valgrind $(TARGET)/valgrind/bin
 
-bench-disks: bench-setup ## Run fio, etcd's disk test and pgbench on modelled disks; needs root
-	@.ci/install-tools.sh install libnbd-bin python3-libnbd fuse3 e2fsprogs postgresql
+bench-disks: bench-setup ## Run fio and replay database commits on modelled disks; needs root
+	@.ci/install-tools.sh install fuse3
 	@$(BIN)/ashlar-bench disks $(CONTENDERS)
 
 bench-csi: build ## Benchmark the CSI driver with 1,000 volumes

@@ -42,7 +42,7 @@ enum Command {
     Run(speed::RunArgs),
     /// Compare I/O performance and CPU cost with raw files, qemu-nbd, Ceph RBD and an earlier release
     Compare(compare::CompareArgs),
-    /// Run fio, etcd's disk test and pgbench on modelled cloud disks, consumer SSDs and hard disks
+    /// Run fio and replay database commits on modelled cloud disks, consumer SSDs and hard disks
     Disks(disks::DisksArgs),
     /// Measure CSI latency while creating, publishing, listing, unpublishing and deleting volumes
     Csi(csi::CsiArgs),

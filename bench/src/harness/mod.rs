@@ -2,6 +2,7 @@
 
 pub mod ceph;
 pub mod cluster;
+pub mod device;
 pub mod fio;
 pub mod matrix;
 pub mod programs;

@@ -92,6 +92,11 @@ pub fn set_profile(disks: &[ModelledDisk], profile: Option<Profile>) {
     }
 }
 
+/// The reads and writes that the disks have received so far.
+pub fn requests(disks: &[ModelledDisk]) -> u64 {
+    (disks.iter().map(|disk| disk.state.lock().queue.transfers)).sum()
+}
+
 /// Waits for background writes to end, for a minute at most.
 pub fn wait_idle(disks: &[ModelledDisk]) {
     let deadline = Instant::now() + Duration::from_secs(60);

@@ -36,6 +36,8 @@ impl Profile {
 pub struct Queue {
     /// `None` serves everything at once.
     pub profile: Option<Profile>,
+    /// The reads and writes so far.
+    pub transfers: u64,
     free_at: Instant,
     /// Where the last request ended.
     position: u64,
@@ -47,6 +49,7 @@ impl Queue {
     pub fn new(now: Instant) -> Self {
         Self {
             profile: None,
+            transfers: 0,
             free_at: now,
             position: 0,
             is_dirty: false,
@@ -58,6 +61,7 @@ impl Queue {
         let seeks = f64::from(std::mem::replace(&mut self.position, offset + bytes) != offset);
         let (requests, bytes) = (bytes.div_ceil(REQUEST_BYTES_MAX) as f64, bytes as f64);
         self.is_dirty |= is_write;
+        self.transfers += 1;
         let (seconds, latency_us) = match self.profile {
             None => return now,
             Some(Profile::Cloud) => ((requests / 3000.0).max(bytes / 125e6), 600),

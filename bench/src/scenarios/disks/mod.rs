@@ -1,27 +1,30 @@
-//! What users benchmark, on modelled disks: fio jobs like kbench's, etcd's disk test, and pgbench.
+//! What users benchmark, on modelled disks: fio jobs like kbench's, and the commits of databases.
 //!
-//! The model sets the speed, so the systems run one after the other. Set-up, and the background
-//! work that a job leaves, run at full speed.
+//! Invariants:
+//! - One system runs at a time. Set-up, and the background work that a job leaves, run at full
+//!   speed and end before the next job starts.
+//! - Ashlar and the baseline release alternate in rounds. The bare disk and Ceph run each job once.
 
-mod filesystem;
+mod commits;
+mod jobs;
 mod results;
 mod systems;
 
-use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use clap::{Args, ValueEnum as _};
 
-use self::filesystem::Ext4;
+use self::jobs::{JOBS, Job, Runner, Work};
 use self::results::Results;
-use self::systems::System;
+use self::systems::{Ashlar, Sizes, System};
 use crate::harness::ceph::Packages;
-use crate::harness::fio;
 use crate::harness::programs::Programs;
-use crate::host::modelled_disk::{set_profile, wait_idle};
 use crate::host::profile::Profile;
 use crate::report::{self, Options, chart};
+
+/// The delay with which round trips are counted.
+const COUNTED_ROUND_TRIP: Duration = Duration::from_millis(50);
 
 /// Arguments of `disks`.
 #[derive(Args, Debug)]
@@ -31,15 +34,18 @@ pub struct DisksArgs {
     /// Kinds of disk. The default is all
     #[arg(long, value_delimiter = ',')]
     profiles: Vec<Profile>,
-    /// Run only the jobs whose id contains this text
-    #[arg(long, default_value = "")]
-    only: String,
+    /// Run only the jobs whose id contains one of these texts
+    #[arg(long, value_delimiter = ',')]
+    only: Vec<String>,
     /// Working set in GiB. The WAL is 1/32 of it, and the sector cache covers half a GiB
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=1024))]
     gib: u64,
-    /// Seconds per job; deep random writes take three times as long [default: 15, or 5 with --quick]
+    /// Seconds per job; random writes take up to 12 times as long [default: 5, or 2 with --quick]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: Option<u64>,
+    /// Runs of each job on Ashlar and the baseline, which alternate [default: 3, or 1 with --quick]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..))]
+    rounds: Option<u8>,
     /// Round trip to Ashlar's two remote replicas, in microseconds
     #[arg(long, default_value_t = 250, value_parser = clap::value_parser!(u64).range(..=100_000))]
     delay_us: u64,
@@ -51,166 +57,116 @@ pub struct DisksArgs {
     ceph: Option<Packages>,
 }
 
-#[derive(Clone, Copy)]
-enum Work {
-    /// Pattern, KiB and depth.
-    Fio(&'static str, u32, u32),
-    Etcd,
-    Pgbench,
-}
-
-struct Job {
-    id: &'static str,
-    title: &'static str,
-    unit: &'static str,
-    work: Work,
-    /// On the cloud profile, relative to one bare disk.
-    target: Option<f64>,
-}
-
-const fn job(
-    id: &'static str,
-    title: &'static str,
-    unit: &'static str,
-    work: Work,
-    target: Option<f64>,
-) -> Job {
-    Job {
-        id,
-        title,
-        unit,
-        work,
-        target,
-    }
-}
-
-/// Those that need a file system come last.
-#[rustfmt::skip]
-const JOBS: [Job; 8] = [
-    job("random-read", "random reads", "IOPS", Work::Fio("randread", 4, 64), Some(2.0)),
-    job("sequential-read", "sequential reads", "MB/s", Work::Fio("read", 128, 64), None),
-    job("single-read", "reads at depth 1", "IOPS", Work::Fio("randread", 4, 1), None),
-    job("random-write", "random writes", "IOPS", Work::Fio("randwrite", 4, 64), Some(0.75)),
-    job("sequential-write", "sequential writes", "MB/s", Work::Fio("write", 128, 64), Some(0.9)),
-    job("single-write", "writes at depth 1", "IOPS", Work::Fio("randwrite", 4, 1), None),
-    job("etcd", "etcd's test", "syncs/s", Work::Etcd, None),
-    job("pgbench", "pgbench", "TPS", Work::Pgbench, None),
-];
-
-/// Zeroes keep the modelled disks small. None of the systems looks for them.
-const FIO_OPTIONS: &str = "--zero_buffers --scramble_buffers=0 --norandommap";
-
 /// Runs the benchmark. True unless it is strict and a target is missed.
 pub fn run(args: &DisksArgs) -> Result<bool> {
-    let ids = JOBS.map(|job| job.id);
-    anyhow::ensure!(
-        args.jobs().next().is_some(),
-        "--only matches none of {}",
-        ids.join(", ")
-    );
-    let (work, bytes) = (report::begin(&args.options)?, args.gib << 30);
-    let mut results = Results::default();
-    measure(args, "bare", &System::bare(bytes)?, &work, &mut results)?;
+    let jobs = args.jobs()?;
+    let work = report::begin(&args.options)?;
+    let (seconds, rounds) = if args.options.quick { (2, 1) } else { (5, 3) };
+    let sizes = Sizes {
+        volume_bytes: args.gib << 30,
+        has_large_volume: jobs.iter().any(|job| job.databases() == 0),
+        databases: jobs.iter().map(|job| job.databases()).max().unwrap_or(0),
+    };
+    let mut session = Session {
+        runner: Runner {
+            sizes,
+            seconds: args.seconds.unwrap_or(seconds),
+            work: &work,
+        },
+        jobs,
+        profiles: args.profiles(),
+        results: Results::default(),
+    };
+    session.measure(vec![("bare", System::bare(sizes)?)], 1)?;
+    let mut releases = Vec::new();
     for (name, build) in [
         ("ashlar", Some(Programs::own()?)),
         ("baseline", args.baseline.clone()),
     ] {
         let Some(build) = build else { continue };
-        let mut ashlar = systems::Ashlar::start(name, &build, bytes, &work)?;
-        results
-            .round_trips
-            .insert(name, ashlar.count_round_trips()?);
+        let mut ashlar = Ashlar::start(name, &build, sizes, &work)?;
+        session.count_round_trips(name, &mut ashlar)?;
         ashlar.serve(Duration::from_micros(args.delay_us))?;
-        measure(
-            args,
-            name,
-            &System::Ashlar(Box::new(ashlar)),
-            &work,
-            &mut results,
-        )?;
+        releases.push((name, System::Ashlar(Box::new(ashlar))));
     }
-    if let Some(packages) = &args.ceph {
-        measure(
-            args,
-            "ceph",
-            &System::ceph(packages, bytes, &work)?,
-            &work,
-            &mut results,
-        )?;
+    session.measure(releases, args.rounds.unwrap_or(rounds))?;
+    // Ceph has no NBD export to replay commits on.
+    session.jobs.retain(|job| job.databases() == 0);
+    if let Some(packages) = args.ceph.as_ref().filter(|_| sizes.has_large_volume) {
+        let ceph = System::ceph(packages, sizes.volume_bytes, &work)?;
+        session.measure(vec![("ceph", ceph)], 1)?;
     }
-    let rows = results.rows();
-    let plot = args.options.out.join("disks.svg");
-    chart::draw_all(
-        &rows,
-        "Modelled disks. The reference is one bare disk.",
-        &plot,
-    )?;
-    report::conclude(
-        &args.options,
-        "disks.json",
-        &results,
-        &rows,
-        &results.table(),
-    )
+    let results = session.results;
+    let (mut rows, plot) = (results.rates(), args.options.out.join("disks.svg"));
+    let subtitle = "Modelled disks. The reference is one bare disk.";
+    chart::draw_all(&rows, subtitle, &plot)?;
+    rows.extend(results.other_targets());
+    let tables = results.tables();
+    report::conclude(&args.options, "disks.json", &results, &rows, &tables)
 }
 
 impl DisksArgs {
-    fn jobs(&self) -> impl Iterator<Item = &'static Job> {
-        JOBS.iter().filter(|job| job.id.contains(&self.only))
+    fn jobs(&self) -> Result<Vec<&'static Job>> {
+        let ids = JOBS.each_ref().map(|job| job.id);
+        for text in &self.only {
+            ensure!(
+                ids.iter().any(|id| id.contains(text)),
+                "--only {text} matches none of {}",
+                ids.join(", ")
+            );
+        }
+        let is_selected =
+            |job: &&Job| self.only.is_empty() || self.only.iter().any(|t| job.id.contains(t));
+        Ok(JOBS.iter().filter(is_selected).collect())
+    }
+
+    fn profiles(&self) -> Vec<Profile> {
+        let all = Profile::value_variants().iter().copied();
+        all.filter(|profile| self.profiles.is_empty() || self.profiles.contains(profile))
+            .collect()
     }
 }
 
-fn measure(
-    args: &DisksArgs,
-    name: &'static str,
-    system: &System,
-    work: &Path,
-    results: &mut Results,
-) -> Result<()> {
-    let (target, disks) = (system.target(), system.disks());
-    let run_fio = |options: &str| -> Result<fio::Direction> {
-        let options = fio::job(&target, &format!("{FIO_OPTIONS} {options}"));
-        Ok(fio::run(work, "disks", &options)?[0].both_directions())
-    };
-    run_fio("--rw=write --bs=1M --iodepth=4 --end_fsync=1")?;
-    let seconds = (args.seconds).unwrap_or(if args.options.quick { 5 } else { 15 });
-    let profiles = Profile::value_variants().iter().copied();
-    let profiles = profiles.filter(|p| args.profiles.is_empty() || args.profiles.contains(p));
-    for (job, profile) in args
-        .jobs()
-        .flat_map(|job| profiles.clone().map(move |p| (job, p)))
-    {
-        let begin = || {
-            wait_idle(disks);
-            set_profile(disks, Some(profile));
-        };
-        let end = || set_profile(disks, None);
-        let value = match job.work {
-            Work::Fio(pattern, kib, depth) => {
-                begin();
-                let fills_wal = pattern == "randwrite";
-                if fills_wal && !matches!(system, System::Bare(_)) {
-                    run_fio(&format!(
-                        "--rw=randwrite --bs=4k --iodepth=64 --time_based --runtime={seconds}"
-                    ))?;
+/// The selected jobs and profiles, and their results so far.
+struct Session<'a> {
+    runner: Runner<'a>,
+    jobs: Vec<&'static Job>,
+    profiles: Vec<Profile>,
+    results: Results,
+}
+
+impl Session<'_> {
+    /// Runs every job on the systems, whose order changes with each round.
+    fn measure(&mut self, mut systems: Vec<(&'static str, System)>, rounds: u8) -> Result<()> {
+        for (name, system) in &systems {
+            let filled = self.runner.fill(system);
+            filled.with_context(|| format!("cannot fill {name}"))?;
+        }
+        for job in &self.jobs {
+            for &profile in &self.profiles {
+                for _ in 0..rounds {
+                    for (name, system) in &systems {
+                        let sample = self.runner.run(job, profile, system);
+                        let sample = sample.with_context(|| format!("{} on {name}", job.id))?;
+                        self.results.add(profile, job, name, sample);
+                    }
+                    systems.reverse();
                 }
-                let seconds = if fills_wal && depth > 1 {
-                    3 * seconds
-                } else {
-                    seconds
-                };
-                let result = run_fio(&format!(
-                    "--rw={pattern} --bs={kib}k --iodepth={depth} --time_based --runtime={seconds}"
-                ));
-                result.map(|r| if kib > 4 { r.bw_bytes / 1e6 } else { r.iops })
             }
-            Work::Etcd | Work::Pgbench if matches!(system, System::Ceph { .. }) => continue,
-            Work::Etcd => Ext4::on(&target, work)?.etcd(seconds, begin, end),
-            Work::Pgbench => Ext4::on(&target, work)?.pgbench(seconds, begin, end),
-        };
-        end();
-        let value = value.with_context(|| format!("{} on {name}", job.id))?;
-        results.add(profile, job, name, value, system.restore_redundancy()?);
+        }
+        Ok(())
     }
-    Ok(())
+
+    /// Counts the round trips of each job with one database.
+    fn count_round_trips(&mut self, name: &'static str, ashlar: &mut Ashlar) -> Result<()> {
+        for job in &self.jobs {
+            if let Work::Commits(rhythm, 1) = job.work {
+                ashlar.serve(COUNTED_ROUND_TRIP)?;
+                let mut database = commits::Database::open(&ashlar.database(0), 0, rhythm)?;
+                let count = database.count_round_trips(COUNTED_ROUND_TRIP)?;
+                self.results.add_round_trips(job, name, count);
+            }
+        }
+        Ok(())
+    }
 }

@@ -1,13 +1,13 @@
-//! The figures of `disks`, as rows with targets and as a table.
+//! The figures of `disks`, as rows with targets and as tables.
 
 use std::collections::BTreeMap;
 
 use clap::ValueEnum as _;
 use serde::Serialize;
 
-use super::{JOBS, Job};
+use super::jobs::{Goal, JOBS, Job, Sample};
 use crate::host::profile::Profile;
-use crate::report::{Row, figure_row, number};
+use crate::report::{Row, figure_row, floor_row, number, paired};
 
 const SYSTEMS: [&str; 4] = ["bare", "ashlar", "baseline", "ceph"];
 
@@ -16,105 +16,201 @@ struct Figure {
     profile: Profile,
     job: &'static str,
     system: &'static str,
-    value: f64,
-    /// A replica was out of sync at the end.
-    degraded: bool,
+    #[serde(flatten)]
+    sample: Sample,
 }
 
 /// Everything that was measured.
 #[derive(Default, Serialize)]
 pub struct Results {
+    /// In the order of the rounds.
     figures: Vec<Figure>,
-    /// Of an ext4 journal commit, by system.
-    pub round_trips: BTreeMap<&'static str, u32>,
+    /// Per commit, by job and system.
+    round_trips: BTreeMap<&'static str, BTreeMap<&'static str, f64>>,
+}
+
+/// The rounds of one job on one profile, for each of [`SYSTEMS`].
+struct Line {
+    profile: Profile,
+    job: &'static Job,
+    rounds: [Vec<Sample>; 4],
 }
 
 impl Results {
-    pub(super) fn add(
-        &mut self,
-        profile: Profile,
-        job: &Job,
-        system: &'static str,
-        value: f64,
-        degraded: bool,
-    ) {
+    /// Records and prints a run.
+    pub fn add(&mut self, profile: Profile, job: &Job, system: &'static str, sample: Sample) {
         println!(
-            "{system:<9} {:<13} {:<17} {:>7} {}",
+            "{system:<9} {:<13} {:<17} {:>7} {:<8} {:>5} device requests each",
             profile.name(),
             job.id,
-            number(value),
-            job.unit
+            number(sample.rate),
+            job.unit(),
+            number(sample.device_requests)
         );
         self.figures.push(Figure {
             profile,
             job: job.id,
             system,
-            value,
-            degraded,
+            sample,
         });
     }
 
-    /// Each job that ran, with the figures of [`SYSTEMS`].
-    fn lines(&self) -> impl Iterator<Item = (Profile, &'static Job, [Option<&Figure>; 4])> {
-        let all = Profile::value_variants()
-            .iter()
-            .flat_map(|p| JOBS.iter().map(move |job| (*p, job)));
-        let lines = all.map(|(profile, job)| {
-            let find = |system| {
-                (self.figures.iter())
-                    .find(|f| (f.profile, f.job, f.system) == (profile, job.id, system))
-            };
-            (profile, job, SYSTEMS.map(find))
-        });
-        lines.filter(|(.., figures)| figures[0].is_some())
+    /// Records the round trips of a job's commit.
+    pub fn add_round_trips(&mut self, job: &Job, system: &'static str, count: f64) {
+        let systems = self.round_trips.entry(job.id).or_default();
+        systems.insert(system, count);
     }
 
     /// Ashlar, relative to the bare disk.
-    pub fn rows(&self) -> Vec<Row> {
-        let rows = self
-            .lines()
-            .filter_map(|(profile, job, [bare, ashlar, ..])| {
-                let (bare, ashlar) = (bare?.value, ashlar?);
-                let (ratio, target) = (
-                    ashlar.value / bare,
-                    job.target.filter(|_| profile == Profile::Cloud),
-                );
-                Some(Row {
-                    raw: Some(bare),
-                    ratio: Some(ratio),
-                    bar: target.map(|least| format!("≥ {least}")).unwrap_or_default(),
-                    passes: !ashlar.degraded && target.is_none_or(|least| ratio >= least),
-                    ..figure_row(
-                        job.id,
-                        format!("{}: {}", profile.name(), job.title),
-                        job.unit,
-                        ashlar.value,
-                    )
-                })
-            });
-        rows.collect()
+    pub fn rates(&self) -> Vec<Row> {
+        self.lines().map(|line| line.rate_row()).collect()
+    }
+
+    /// The targets that do not refer to the bare disk.
+    pub fn other_targets(&self) -> Vec<Row> {
+        self.lines().filter_map(|line| line.other_row()).collect()
     }
 
     /// All systems, in Markdown.
-    pub fn table(&self) -> String {
+    pub fn tables(&self) -> String {
         let mut text = format!(
-            "| Disk | Job | {} |\n|---|---|---|---|---|---|\n",
-            SYSTEMS.join(" | ")
+            "| Disk | Job | {} | Relative to the baseline (range) | Device requests: ashlar, baseline |\n{}|\n",
+            SYSTEMS.join(" | "),
+            "|---".repeat(8)
         );
-        for (profile, job, figures) in self.lines() {
-            let cell = |f: &Figure| number(f.value) + if f.degraded { ", degraded" } else { "" };
-            let cells = figures.map(|figure| figure.map(cell).unwrap_or_default());
-            text += &format!(
-                "| {} | {}, {} | {} |\n",
-                profile.name(),
-                job.title,
-                job.unit,
-                cells.join(" | ")
-            );
+        text.extend(self.lines().map(|line| line.markdown()));
+        if !self.round_trips.is_empty() {
+            text += "\n| Round trips per commit | ashlar | baseline |\n|---|---|---|\n";
         }
-        for (system, count) in &self.round_trips {
-            text += &format!("\nAn ext4 journal commit takes {count} round trips on {system}.");
+        for (job, systems) in &self.round_trips {
+            let [ashlar, baseline] = ["ashlar", "baseline"]
+                .map(|system| systems.get(system).copied().map(number).unwrap_or_default());
+            text += &format!("| {job} | {ashlar} | {baseline} |\n");
         }
         text
+    }
+
+    fn lines(&self) -> impl Iterator<Item = Line> {
+        let profiles = Profile::value_variants().iter();
+        let all = profiles.flat_map(|profile| JOBS.iter().map(move |job| (*profile, job)));
+        let lines = all.map(|(profile, job)| Line {
+            profile,
+            job,
+            rounds: SYSTEMS.map(|system| {
+                (self.figures.iter())
+                    .filter(|f| (f.profile, f.job, f.system) == (profile, job.id, system))
+                    .map(|f| f.sample)
+                    .collect()
+            }),
+        });
+        lines.filter(|line| !line.rounds[0].is_empty())
+    }
+}
+
+impl Line {
+    fn title(&self) -> String {
+        format!("{}: {}", self.profile.name(), self.job.title)
+    }
+
+    fn goal(&self) -> Option<Goal> {
+        self.job.goal.filter(|_| self.profile == Profile::Cloud)
+    }
+
+    /// Ashlar's rate relative to the baseline's, in each round.
+    fn ratios(&self) -> Vec<f64> {
+        let [_, ashlar, baseline, _] = &self.rounds;
+        let rounds = ashlar.iter().zip(baseline);
+        rounds.map(|(new, old)| new.rate / old.rate).collect()
+    }
+
+    fn rate_row(&self) -> Row {
+        let [bare, ashlar, ..] = &self.rounds;
+        let ratio = rate(ashlar) / rate(bare);
+        let least = match self.goal() {
+            Some(Goal::OfBare(least)) => Some(least),
+            _ => None,
+        };
+        Row {
+            raw: Some(rate(bare)),
+            ratio: Some(ratio),
+            bar: least.map(|least| format!("≥ {least}")).unwrap_or_default(),
+            passes: !is_degraded(ashlar) && least.is_none_or(|least| ratio >= least),
+            ..figure_row(self.job.id, self.title(), self.job.unit(), rate(ashlar))
+        }
+    }
+
+    fn other_row(&self) -> Option<Row> {
+        let (id, ratios) = (self.job.id, self.ratios());
+        match self.goal()? {
+            Goal::OfBare(_) => None,
+            Goal::OfBaseline(least) => (!ratios.is_empty())
+                .then(|| floor_row(id, self.title(), "of base", paired::median(ratios), least)),
+        }
+    }
+
+    fn markdown(&self) -> String {
+        let rates = self.rounds.each_ref().map(|rounds| match rounds[..] {
+            [] => String::new(),
+            _ if is_degraded(rounds) => number(rate(rounds)) + ", degraded",
+            _ => number(rate(rounds)),
+        });
+        let mut ratios = self.ratios();
+        ratios.sort_by(f64::total_cmp);
+        let median = paired::median(ratios.iter().copied());
+        let ratio = (ratios.first().zip(ratios.last()))
+            .map(|(least, most)| format!("{median:.2} ({least:.2} to {most:.2})"));
+        let releases = self.rounds[1..3].iter().filter(|rounds| !rounds.is_empty());
+        let requests = Vec::from_iter(releases.map(|rounds| number(device_requests(rounds))));
+        format!(
+            "| {} | {}, {} | {} | {} | {} |\n",
+            self.profile.name(),
+            self.job.title,
+            self.job.unit(),
+            rates.join(" | "),
+            ratio.unwrap_or_default(),
+            requests.join(", ")
+        )
+    }
+}
+
+fn rate(rounds: &[Sample]) -> f64 {
+    paired::median(rounds.iter().map(|sample| sample.rate))
+}
+
+fn device_requests(rounds: &[Sample]) -> f64 {
+    paired::median(rounds.iter().map(|sample| sample.device_requests))
+}
+
+fn is_degraded(rounds: &[Sample]) -> bool {
+    rounds.iter().any(|sample| sample.degraded)
+}
+
+#[cfg(test)]
+mod tests {
+    #![expect(clippy::unwrap_used, reason = "tests")]
+    use super::*;
+
+    #[test]
+    fn eight_databases_are_judged_by_the_median_of_the_rounds_ratios() {
+        let job = JOBS.iter().find(|job| job.databases() == 8).unwrap();
+        let mut results = Results::default();
+        // The ratio of the medians would be 0.5.
+        for (system, rates) in [
+            ("bare", &[200.0][..]),
+            ("ashlar", &[96.0, 48.0, 50.0]),
+            ("baseline", &[100.0, 50.0, 100.0]),
+        ] {
+            for &rate in rates {
+                let sample = Sample {
+                    rate,
+                    device_requests: 1.0,
+                    degraded: false,
+                };
+                results.add(Profile::Cloud, job, system, sample);
+            }
+        }
+        let rows = results.other_targets();
+        assert_eq!((rows[0].ashlar, rows[0].passes), (0.96, true));
+        assert!(results.tables().contains("| 0.96 (0.50 to 0.96) |"));
     }
 }

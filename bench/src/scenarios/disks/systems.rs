@@ -3,33 +3,40 @@
 use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use tempfile::{TempDir, TempPath};
 
+use super::commits::DATABASE_BYTES;
 use crate::harness::ceph::{Ceph, Packages};
 use crate::harness::cluster::{Cluster, Server, Transport};
 use crate::harness::fio::Target;
-use crate::harness::programs::{Programs, output};
+use crate::harness::programs::Programs;
 use crate::host::delay;
 use crate::host::modelled_disk::ModelledDisk;
 
 const VOLUME: &str = "bench";
 const CACHE_MIB: u64 = 4;
 
-/// A script for nbdsh with the requests of an fsync on ext4: data, journal, a flush, and the commit
-/// block. It prints the shortest commit in seconds.
-const COMMITS: &str = "
-import timeit
-def commit():
-    h.pwrite(bytes(4096), 512 << 20)
-    h.pwrite(bytes(16384), 0)
-    h.flush()
-    h.pwrite(bytes(4096), 16384, nbd.CMD_FLAG_FUA)
-print(min(timeit.repeat(commit, number=1, repeat=10)))
-";
+/// The space that the selected jobs need.
+#[derive(Clone, Copy)]
+pub struct Sizes {
+    /// The size of the large volume, on which fio runs. It also decides that of the WAL.
+    pub volume_bytes: u64,
+    pub has_large_volume: bool,
+    pub databases: usize,
+}
+
+impl Sizes {
+    pub fn wal_bytes(self) -> u64 {
+        self.volume_bytes / 32
+    }
+
+    fn disk_bytes(self) -> u64 {
+        2 * self.volume_bytes + self.databases as u64 * DATABASE_BYTES
+    }
+}
 
 /// A running system.
 pub enum System {
@@ -43,8 +50,8 @@ pub enum System {
 }
 
 impl System {
-    pub fn bare(bytes: u64) -> Result<Self> {
-        Ok(Self::Bare(Box::new(ModelledDisk::new(bytes)?)))
+    pub fn bare(sizes: Sizes) -> Result<Self> {
+        Ok(Self::Bare(Box::new(ModelledDisk::new(sizes.disk_bytes())?)))
     }
 
     pub fn ceph(packages: &Packages, bytes: u64, work: &Path) -> Result<Self> {
@@ -62,11 +69,21 @@ impl System {
         })
     }
 
+    /// The large volume.
     pub fn target(&self) -> Target {
         match self {
             Self::Bare(disk) => Target::File(disk.path().to_owned()),
-            Self::Ashlar(ashlar) => ashlar.target(),
+            Self::Ashlar(ashlar) => ashlar.export(VOLUME),
             Self::Ceph { .. } => Target::Rbd,
+        }
+    }
+
+    /// The device of a database, and its offset there. Ceph has no databases.
+    pub fn database(&self, number: usize) -> Option<(Target, u64)> {
+        match self {
+            Self::Bare(_) => Some((self.target(), number as u64 * DATABASE_BYTES)),
+            Self::Ashlar(ashlar) => Some((ashlar.database(number), 0)),
+            Self::Ceph { .. } => None,
         }
     }
 
@@ -83,88 +100,102 @@ impl System {
         let Self::Ashlar(ashlar) = self else {
             return Ok(false);
         };
-        let (in_sync, total) = ashlar.cluster.redundancy(VOLUME)?;
-        ashlar
-            .cluster
-            .wait_redundant(VOLUME, Duration::from_secs(300))?;
-        Ok(in_sync < total)
+        let mut was_degraded = false;
+        for volume in &ashlar.volumes {
+            let (in_sync, total) = ashlar.cluster.redundancy(volume)?;
+            if in_sync < total {
+                was_degraded = true;
+                (ashlar.cluster).wait_redundant(volume, Duration::from_secs(300))?;
+            }
+        }
+        Ok(was_degraded)
     }
 }
 
-/// A cluster with one volume of three replicas. Its fields are dropped in order.
+/// A cluster whose volumes have three replicas, and a client each. Its fields are dropped in order.
 pub struct Ashlar {
-    client: Option<(Server, TempDir)>,
+    clients: Vec<Server>,
+    relays: Option<TempDir>,
     cluster: Cluster,
+    volumes: Vec<String>,
+    /// The clients' logs differ from this path in their extension.
     log: PathBuf,
     sockets: TempDir,
     _programs: TempDir,
 }
 
 impl Ashlar {
-    pub fn start(name: &str, build: &Programs, bytes: u64, work: &Path) -> Result<Self> {
+    pub fn start(name: &str, build: &Programs, sizes: Sizes, work: &Path) -> Result<Self> {
         let directory = TempDir::with_prefix_in("programs.", work)?;
         let programs = build.with_cache(CACHE_MIB, directory.path())?;
         let options = [
-            &format!("--disk-size={}", 2 * bytes),
-            &format!("--log-size={}", bytes / 32),
+            &format!("--disk-size={}", sizes.disk_bytes()),
+            &format!("--log-size={}", sizes.wal_bytes()),
             "--scrub-interval=0",
         ];
         let mut cluster = Cluster::measured_with(programs, work, name, &options)?;
         cluster.move_to_modelled_disks()?;
         cluster.run("pool create main")?;
-        cluster.run(&format!(
-            "volume create {VOLUME} --replicas=3 --size={bytes}"
-        ))?;
+        let large = (sizes.has_large_volume).then(|| (VOLUME.to_owned(), sizes.volume_bytes));
+        let databases = (0..sizes.databases).map(|n| (database_volume(n), DATABASE_BYTES));
+        let mut volumes = Vec::new();
+        for (volume, bytes) in large.into_iter().chain(databases) {
+            cluster.run(&format!(
+                "volume create {volume} --replicas=3 --size={bytes}"
+            ))?;
+            volumes.push(volume);
+        }
         Ok(Self {
-            client: None,
+            clients: Vec::new(),
+            relays: None,
             cluster,
-            log: work.join(format!("{name}-client.log")),
+            volumes,
+            log: work.join(format!("{name}-client")),
             sockets: tempfile::tempdir()?,
             _programs: directory,
         })
     }
 
-    /// Starts a new client, which reaches the disks of other nodes with a delay.
+    /// Starts new clients, which reach the disks of other nodes with a delay.
     pub fn serve(&mut self, round_trip: Duration) -> Result<()> {
-        self.client = None;
-        let relays = tempfile::tempdir()?;
+        self.clients.clear();
+        let relays = self.relays.insert(tempfile::tempdir()?).path();
         for (socket, is_local) in self.cluster.disk_sockets()? {
             wait_listening(&socket)?;
-            let front = relays.path().join(socket.file_name().unwrap_or_default());
+            let front = relays.join(socket.file_name().unwrap_or_default());
             match is_local || round_trip.is_zero() {
                 true => symlink(socket, front)?,
                 false => delay::relay(&front, socket, round_trip)?,
             }
         }
-        let exports = [(VOLUME.to_owned(), self.sockets.path().join(VOLUME))];
-        let option = format!("--local-sockets={}", relays.path().display());
-        let client = Server::client(
-            &self.cluster,
-            &exports,
-            Transport::Tcp,
-            &[&option],
-            &self.log,
-        )?;
-        self.client = Some((client, relays));
+        let option = format!("--local-sockets={}", relays.display());
+        for volume in &self.volumes {
+            self.clients.push(Server::client(
+                &self.cluster,
+                &[(volume.clone(), self.sockets.path().join(volume))],
+                Transport::Tcp,
+                &[&option],
+                &self.log.with_extension(format!("{volume}.log")),
+            )?);
+        }
         Ok(())
     }
 
-    /// The round trips of an ext4 journal commit, from a delay that dwarfs all else.
-    pub fn count_round_trips(&mut self) -> Result<u32> {
-        let round_trip = Duration::from_millis(100);
-        self.serve(round_trip)?;
-        // Debian's interpreter has the module, whichever comes first in the path.
-        let mut nbdsh = Command::new("/usr/bin/python3");
-        let seconds = output(nbdsh.args(["-m", "nbd", "-u", &self.target().uri(), "-c", COMMITS]))?;
-        Ok((seconds.trim().parse::<f64>()? / round_trip.as_secs_f64()) as u32)
+    /// The volume of a database.
+    pub fn database(&self, number: usize) -> Target {
+        self.export(&database_volume(number))
     }
 
-    fn target(&self) -> Target {
+    fn export(&self, volume: &str) -> Target {
         Target::Nbd {
-            socket: self.sockets.path().join(VOLUME),
-            export: VOLUME.into(),
+            socket: self.sockets.path().join(volume),
+            export: volume.into(),
         }
     }
+}
+
+fn database_volume(number: usize) -> String {
+    format!("database-{number}")
 }
 
 /// A client that a disk's socket refuses falls back to TCP, and so bypasses the delay.
