@@ -1,5 +1,5 @@
 //! A block device with the timing of a [`Profile`]: a FUSE file in memory, behind a loop device.
-//! Zeroes take no memory.
+//! Zeroes take no memory, and repeated blocks mostly share theirs.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -23,6 +23,8 @@ use crate::harness::programs::output;
 
 /// The sector size, so every request is aligned to it.
 const BLOCK: usize = 4096;
+/// The number of fingerprints by which a repeated block is found.
+const FINGERPRINTS: usize = 1 << 20;
 /// Longer than the time after which an idle store starts write-back.
 const QUIET: Duration = Duration::from_millis(2500);
 
@@ -39,12 +41,7 @@ impl ModelledDisk {
     /// A blank disk without a profile.
     pub fn new(bytes: u64) -> Result<Self> {
         let (mount_point, now) = (NamedTempFile::new()?, Instant::now());
-        let state = State {
-            blocks: HashMap::new(),
-            queue: Queue::new(now),
-            last_write: now,
-        };
-        let state = Shared(Arc::new(Mutex::new(state)));
+        let state = Shared(Arc::new(Mutex::new(State::new(now))));
         let file = File {
             bytes,
             state: state.clone(),
@@ -111,9 +108,34 @@ pub fn wait_idle(disks: &[ModelledDisk]) {
 
 #[derive(Debug)]
 struct State {
-    blocks: HashMap<u64, Box<[u8]>>,
+    blocks: HashMap<u64, Arc<[u8]>>,
+    /// Where a block with each fingerprint was last written. It may have been overwritten since.
+    last_offsets: Vec<u64>,
     queue: Queue,
     last_write: Instant,
+}
+
+impl State {
+    fn new(now: Instant) -> Self {
+        Self {
+            blocks: HashMap::new(),
+            last_offsets: vec![0; FINGERPRINTS],
+            queue: Queue::new(now),
+            last_write: now,
+        }
+    }
+
+    fn store(&mut self, offset: u64, block: &[u8]) {
+        if block == [0; BLOCK] {
+            self.blocks.remove(&offset);
+            return;
+        }
+        let fingerprint = u32::from_le_bytes([block[0], block[1], block[2], block[3]]) as usize;
+        let last = std::mem::replace(&mut self.last_offsets[fingerprint % FINGERPRINTS], offset);
+        let same = self.blocks.get(&last).filter(|other| ***other == *block);
+        let block = same.map_or_else(|| block.into(), Arc::clone);
+        self.blocks.insert(offset, block);
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -220,11 +242,7 @@ impl Filesystem for File {
             .transfer(Instant::now(), offset, size.into(), true);
         state.last_write = due;
         for (at, block) in (offset..).step_by(BLOCK).zip(data.chunks_exact(BLOCK)) {
-            if block == [0; BLOCK] {
-                state.blocks.remove(&at);
-            } else {
-                state.blocks.insert(at, block.into());
-            }
+            state.store(at, block);
         }
         self.reply_at(due, move || reply.written(size));
     }
@@ -232,5 +250,21 @@ impl Filesystem for File {
     fn fsync(&self, _: &Request, _: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
         let due = self.state.lock().queue.flush(Instant::now());
         self.reply_at(due, || reply.ok());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_equal_blocks_share_memory() {
+        let (mut state, mut other) = (State::new(Instant::now()), [7; BLOCK]);
+        other[BLOCK - 1] = 8;
+        for (offset, block) in [(0, [7; BLOCK]), (4096, [7; BLOCK]), (8192, other)] {
+            state.store(offset, &block);
+        }
+        assert!(Arc::ptr_eq(&state.blocks[&0], &state.blocks[&4096]));
+        assert_eq!(*state.blocks[&8192], other);
     }
 }

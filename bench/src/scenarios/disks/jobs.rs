@@ -12,15 +12,19 @@ use crate::harness::fio::{self, Target};
 use crate::host::modelled_disk::{requests, set_profile, wait_idle};
 use crate::host::profile::Profile;
 
-/// Zeroes keep the modelled disks small. None of the systems looks for them.
-const FIO_OPTIONS: &str = "--zero_buffers --scramble_buffers=0 --norandommap";
+/// fio repeats a few MiB of random blocks, which a modelled disk stores once. The blocks of a page
+/// differ, so their checksums do not compress.
+const FIO_OPTIONS: &str = "--scramble_buffers=0 --norandommap";
+/// The data per read of a warm-up. A sector block covers 512 KiB, and a full cache admits only one
+/// missed block in eight.
+const WARM_UP_BYTES_PER_READ: u64 = 16 << 10;
 
 /// One line of the results.
 pub struct Job {
     pub id: &'static str,
     pub title: &'static str,
     pub work: Work,
-    pub goal: Option<Goal>,
+    pub goals: &'static [Goal],
 }
 
 /// The requests of a job.
@@ -28,6 +32,9 @@ pub struct Job {
 pub enum Work {
     /// Pattern, KiB and depth.
     Fio(&'static str, u32, u32),
+    /// Random 4 KiB reads at depth 64 with warm caches, of this percentage of the data that one
+    /// disk's sector cache covers.
+    WarmReads(u64),
     /// A rhythm, and the number of databases that follow it.
     Commits(Rhythm, usize),
 }
@@ -39,38 +46,41 @@ pub enum Goal {
     OfBare(f64),
     /// The least rate, relative to the baseline release.
     OfBaseline(f64),
+    /// The most device requests per request.
+    DeviceRequests(f64),
 }
 
-const fn job(id: &'static str, title: &'static str, work: Work, goal: Option<Goal>) -> Job {
+const fn job(id: &'static str, title: &'static str, work: Work, goals: &'static [Goal]) -> Job {
     Job {
         id,
         title,
         work,
-        goal,
+        goals,
     }
 }
 
 /// All jobs, in the order in which they run.
 #[rustfmt::skip]
-pub static JOBS: [Job; 11] = [
-    job("random-read", "random reads", Work::Fio("randread", 4, 64), Some(Goal::OfBare(2.0))),
-    job("sequential-read", "sequential reads", Work::Fio("read", 128, 64), None),
-    job("single-read", "reads at depth 1", Work::Fio("randread", 4, 1), None),
-    job("random-write", "random writes", Work::Fio("randwrite", 4, 64), Some(Goal::OfBare(0.75))),
-    job("sequential-write", "sequential writes", Work::Fio("write", 128, 64), Some(Goal::OfBare(0.9))),
-    job("single-write", "writes at depth 1", Work::Fio("randwrite", 4, 1), None),
-    job("append", "ext4 appends", Work::Commits(commits::APPENDS, 1), None),
-    job("etcd", "etcd's log", Work::Commits(commits::ETCD, 1), None),
-    job("checkpoint", "overwrites beside a checkpoint", Work::Commits(commits::CHECKPOINT, 1), None),
-    job("two-databases", "two databases", Work::Commits(commits::OVERWRITES, 2), None),
-    job("eight-databases", "eight databases", Work::Commits(commits::OVERWRITES, 8), Some(Goal::OfBaseline(0.95))),
+pub static JOBS: [Job; 12] = [
+    job("cached-read", "random reads within one cache", Work::WarmReads(80), &[]),
+    job("random-read", "random reads of 2.5 caches", Work::WarmReads(250), &[Goal::OfBare(2.0), Goal::DeviceRequests(1.2)]),
+    job("sequential-read", "sequential reads", Work::Fio("read", 128, 64), &[]),
+    job("single-read", "reads at depth 1", Work::Fio("randread", 4, 1), &[]),
+    job("random-write", "random writes", Work::Fio("randwrite", 4, 64), &[Goal::OfBare(0.75)]),
+    job("sequential-write", "sequential writes", Work::Fio("write", 128, 64), &[Goal::OfBare(0.9)]),
+    job("single-write", "writes at depth 1", Work::Fio("randwrite", 4, 1), &[]),
+    job("append", "ext4 appends", Work::Commits(commits::APPENDS, 1), &[]),
+    job("etcd", "etcd's log", Work::Commits(commits::ETCD, 1), &[]),
+    job("checkpoint", "overwrites beside a checkpoint", Work::Commits(commits::CHECKPOINT, 1), &[]),
+    job("two-databases", "two databases", Work::Commits(commits::OVERWRITES, 2), &[]),
+    job("eight-databases", "eight databases", Work::Commits(commits::OVERWRITES, 8), &[Goal::OfBaseline(0.95)]),
 ];
 
 impl Job {
     /// The unit of its rate.
     pub fn unit(&self) -> &'static str {
         match self.work {
-            Work::Fio(_, 4, _) => "IOPS",
+            Work::Fio(_, 4, _) | Work::WarmReads(_) => "IOPS",
             Work::Fio(..) => "MB/s",
             Work::Commits(..) => "syncs/s",
         }
@@ -79,7 +89,7 @@ impl Job {
     /// The number of databases that it needs. Without any, it needs the large volume.
     pub fn databases(&self) -> usize {
         match self.work {
-            Work::Fio(..) => 0,
+            Work::Fio(..) | Work::WarmReads(_) => 0,
             Work::Commits(_, databases) => databases,
         }
     }
@@ -116,7 +126,14 @@ impl Runner<'_> {
             )
         };
         if self.sizes.has_large_volume {
-            write(&system.target(), 0, self.sizes.volume_bytes)?;
+            let bytes = self.sizes.volume_bytes();
+            write(&system.target(), 0, bytes)?;
+            if matches!(system, System::Ashlar(_)) {
+                // One newer block makes a page's versions about as wide as random writes do.
+                let options = "--rw=write:60k --bs=4k --iodepth=64 --end_fsync=1";
+                let options = format!("{options} --size={bytes} --io_size={}", bytes / 16);
+                self.fio(&system.target(), &options)?;
+            }
         }
         for (target, start) in (0..self.sizes.databases).filter_map(|n| system.database(n)) {
             write(&target, start, DATABASE_BYTES)?;
@@ -125,12 +142,33 @@ impl Runner<'_> {
         Ok(())
     }
 
+    /// Warms Ashlar's sector caches if the job needs that. The disks must be slow meanwhile, or the
+    /// nearest replica would serve all reads (Q8).
+    pub fn warm_caches(&self, job: &Job, system: &System) -> Result<()> {
+        let (Work::WarmReads(percent), System::Ashlar(_)) = (job.work, system) else {
+            return Ok(());
+        };
+        let bytes = self.covered_bytes(percent);
+        let amount = bytes / WARM_UP_BYTES_PER_READ * 4096;
+        let options =
+            format!("--rw=randread --bs=4k --iodepth=64 --size={bytes} --io_size={amount}");
+        set_profile(system.disks(), Some(Profile::Cloud));
+        let result = self.fio(&system.target(), &options);
+        set_profile(system.disks(), None);
+        result.map(drop)
+    }
+
     /// Runs a job once.
     pub fn run(&self, job: &Job, profile: Profile, system: &System) -> Result<Sample> {
         let disks = system.disks();
         set_profile(disks, Some(profile));
         let result = match job.work {
-            Work::Fio(pattern, kib, depth) => self.run_fio(system, pattern, kib, depth),
+            Work::Fio(pattern, kib, depth) => {
+                self.run_fio(system, (pattern, kib, depth), self.sizes.volume_bytes())
+            }
+            Work::WarmReads(percent) => {
+                self.run_fio(system, ("randread", 4, 64), self.covered_bytes(percent))
+            }
             Work::Commits(rhythm, databases) => self.run_commits(system, rhythm, databases),
         };
         set_profile(disks, None);
@@ -144,9 +182,19 @@ impl Runner<'_> {
         })
     }
 
-    fn run_fio(&self, system: &System, pattern: &str, kib: u32, depth: u32) -> Result<(f64, f64)> {
+    /// A percentage of the data that one disk's sector cache covers, in whole MiB.
+    fn covered_bytes(&self, percent: u64) -> u64 {
+        ((self.sizes.covered_bytes() >> 20) * percent / 100) << 20
+    }
+
+    fn run_fio(
+        &self,
+        system: &System,
+        (pattern, kib, depth): (&str, u32, u32),
+        bytes: u64,
+    ) -> Result<(f64, f64)> {
         let run = |depth: u32, periods: u64| {
-            let (bytes, seconds) = (self.sizes.volume_bytes, periods * self.seconds);
+            let seconds = periods * self.seconds;
             let shape = format!("--rw={pattern} --bs={kib}k --iodepth={depth} --size={bytes}");
             let options = format!("{shape} --time_based --runtime={seconds}");
             self.fio(&system.target(), &options)

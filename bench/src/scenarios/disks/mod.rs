@@ -37,9 +37,9 @@ pub struct DisksArgs {
     /// Run only the jobs whose id contains one of these texts
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// Working set in GiB. The WAL is 1/32 of it, and the sector cache covers half a GiB
-    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=1024))]
-    gib: u64,
+    /// Sector cache per disk in MiB. The volume has 2.5 times the size that it covers
+    #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u64).range(5..=128))]
+    cache_mib: u64,
     /// Seconds per job; random writes take up to 12 times as long [default: 5, or 2 with --quick]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: Option<u64>,
@@ -63,7 +63,7 @@ pub fn run(args: &DisksArgs) -> Result<bool> {
     let work = report::begin(&args.options)?;
     let (seconds, rounds) = if args.options.quick { (2, 1) } else { (5, 3) };
     let sizes = Sizes {
-        volume_bytes: args.gib << 30,
+        cache_mib: args.cache_mib,
         has_large_volume: jobs.iter().any(|job| job.databases() == 0),
         databases: jobs.iter().map(|job| job.databases()).max().unwrap_or(0),
     };
@@ -93,7 +93,7 @@ pub fn run(args: &DisksArgs) -> Result<bool> {
     // Ceph has no NBD export to replay commits on.
     session.jobs.retain(|job| job.databases() == 0);
     if let Some(packages) = args.ceph.as_ref().filter(|_| sizes.has_large_volume) {
-        let ceph = System::ceph(packages, sizes.volume_bytes, &work)?;
+        let ceph = System::ceph(packages, sizes.volume_bytes(), &work)?;
         session.measure(vec![("ceph", ceph)], 1)?;
     }
     let results = session.results;
@@ -143,6 +143,10 @@ impl Session<'_> {
             filled.with_context(|| format!("cannot fill {name}"))?;
         }
         for job in &self.jobs {
+            for (name, system) in &systems {
+                let warmed = self.runner.warm_caches(job, system);
+                warmed.with_context(|| format!("cannot warm {name} up for {}", job.id))?;
+            }
             for &profile in &self.profiles {
                 for _ in 0..rounds {
                     for (name, system) in &systems {

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::jobs::{Goal, JOBS, Job, Sample};
 use crate::host::profile::Profile;
-use crate::report::{Row, figure_row, floor_row, number, paired};
+use crate::report::{Row, figure_row, floor_row, limit_row, number, paired};
 
 const SYSTEMS: [&str; 4] = ["bare", "ashlar", "baseline", "ceph"];
 
@@ -68,7 +68,7 @@ impl Results {
 
     /// The targets that do not refer to the bare disk.
     pub fn other_targets(&self) -> Vec<Row> {
-        self.lines().filter_map(|line| line.other_row()).collect()
+        self.lines().flat_map(|line| line.other_rows()).collect()
     }
 
     /// All systems, in Markdown.
@@ -112,8 +112,11 @@ impl Line {
         format!("{}: {}", self.profile.name(), self.job.title)
     }
 
-    fn goal(&self) -> Option<Goal> {
-        self.job.goal.filter(|_| self.profile == Profile::Cloud)
+    fn goals(&self) -> &'static [Goal] {
+        match self.profile {
+            Profile::Cloud => self.job.goals,
+            _ => &[],
+        }
     }
 
     /// Ashlar's rate relative to the baseline's, in each round.
@@ -126,10 +129,10 @@ impl Line {
     fn rate_row(&self) -> Row {
         let [bare, ashlar, ..] = &self.rounds;
         let ratio = rate(ashlar) / rate(bare);
-        let least = match self.goal() {
-            Some(Goal::OfBare(least)) => Some(least),
+        let least = self.goals().iter().find_map(|goal| match goal {
+            Goal::OfBare(least) => Some(*least),
             _ => None,
-        };
+        });
         Row {
             raw: Some(rate(bare)),
             ratio: Some(ratio),
@@ -139,13 +142,21 @@ impl Line {
         }
     }
 
-    fn other_row(&self) -> Option<Row> {
-        let (id, ratios) = (self.job.id, self.ratios());
-        match self.goal()? {
+    fn other_rows(&self) -> Vec<Row> {
+        let (id, [_, ashlar, baseline, _]) = (self.job.id, &self.rounds);
+        let rows = self.goals().iter().filter_map(|goal| match *goal {
             Goal::OfBare(_) => None,
-            Goal::OfBaseline(least) => (!ratios.is_empty())
-                .then(|| floor_row(id, self.title(), "of base", paired::median(ratios), least)),
-        }
+            Goal::OfBaseline(_) if baseline.is_empty() => None,
+            Goal::OfBaseline(least) => {
+                let ratio = paired::median(self.ratios());
+                Some(floor_row(id, self.title(), "of base", ratio, least))
+            }
+            Goal::DeviceRequests(most) => {
+                let count = device_requests(ashlar);
+                Some(limit_row(id, self.title(), "requests", count, most))
+            }
+        });
+        rows.collect()
     }
 
     fn markdown(&self) -> String {

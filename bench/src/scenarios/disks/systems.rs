@@ -17,24 +17,38 @@ use crate::host::delay;
 use crate::host::modelled_disk::ModelledDisk;
 
 const VOLUME: &str = "bench";
-const CACHE_MIB: u64 = 4;
+/// The part of a sector cache that is never compressed, and the data that it covers.
+const RAW_CACHE_MIB: u64 = 4;
+const RAW_COVERED_MIB: u64 = 512;
+/// The data that each further MiB covers: the metadata of a block compresses to 8 bytes here.
+const COVERED_MIB_PER_MIB: u64 = 512;
 
 /// The space that the selected jobs need.
 #[derive(Clone, Copy)]
 pub struct Sizes {
-    /// The size of the large volume, on which fio runs. It also decides that of the WAL.
-    pub volume_bytes: u64,
+    /// The sector cache of each disk, from which the other sizes follow.
+    pub cache_mib: u64,
     pub has_large_volume: bool,
     pub databases: usize,
 }
 
 impl Sizes {
+    /// The data that one disk's sector cache covers.
+    pub fn covered_bytes(self) -> u64 {
+        (RAW_COVERED_MIB + (self.cache_mib - RAW_CACHE_MIB) * COVERED_MIB_PER_MIB) << 20
+    }
+
+    /// The size of the large volume, on which fio runs. Three caches together cover it.
+    pub fn volume_bytes(self) -> u64 {
+        self.covered_bytes() * 5 / 2
+    }
+
     pub fn wal_bytes(self) -> u64 {
-        self.volume_bytes / 32
+        self.volume_bytes() / 32
     }
 
     fn disk_bytes(self) -> u64 {
-        2 * self.volume_bytes + self.databases as u64 * DATABASE_BYTES
+        2 * self.volume_bytes() + self.databases as u64 * DATABASE_BYTES
     }
 }
 
@@ -127,7 +141,7 @@ pub struct Ashlar {
 impl Ashlar {
     pub fn start(name: &str, build: &Programs, sizes: Sizes, work: &Path) -> Result<Self> {
         let directory = TempDir::with_prefix_in("programs.", work)?;
-        let programs = build.with_cache(CACHE_MIB, directory.path())?;
+        let programs = build.with_cache(sizes.cache_mib, directory.path())?;
         let options = [
             &format!("--disk-size={}", sizes.disk_bytes()),
             &format!("--log-size={}", sizes.wal_bytes()),
@@ -136,7 +150,7 @@ impl Ashlar {
         let mut cluster = Cluster::measured_with(programs, work, name, &options)?;
         cluster.move_to_modelled_disks()?;
         cluster.run("pool create main")?;
-        let large = (sizes.has_large_volume).then(|| (VOLUME.to_owned(), sizes.volume_bytes));
+        let large = (sizes.has_large_volume).then(|| (VOLUME.to_owned(), sizes.volume_bytes()));
         let databases = (0..sizes.databases).map(|n| (database_volume(n), DATABASE_BYTES));
         let mut volumes = Vec::new();
         for (volume, bytes) in large.into_iter().chain(databases) {
