@@ -108,7 +108,7 @@ bench-setup: build
 	@.ci/install-ceph.sh $(TARGET)/ceph
 	@.ci/build-old-release.sh $(TARGET)/baseline release
 
-bench-counts: build ## Count the instructions per request, against release 0.2.0; needs micromamba
+bench-counts: build ## Count the instructions per request, against release 0.2.0, and compare four stores with one; needs micromamba
 	@.ci/install-tools.sh
 	@.ci/install-conda.sh $(TARGET)/valgrind valgrind=3.27
 	@.ci/build-old-release.sh $(TARGET)/counts-baseline release 0.2

@@ -55,7 +55,8 @@ enum Command {
     Fairness(fairness::FairnessArgs),
     /// Plot ten minutes of random writes on disks that are 80 % full
     Sustained(report::Options),
-    /// Count the instructions, system calls, context switches and device requests per 4 KiB request
+    /// Count the instructions, system calls, context switches and device requests per 4 KiB request,
+    /// and compare the CPU time of four stores on a device with that of one
     Counts(counts::CountsArgs),
     /// Measure the latency of a quiet volume next to a noisy neighbour, with and without QoS limits
     Neighbours(report::Options),

@@ -6,21 +6,19 @@
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use clap::Args;
 use procfs::CurrentSI as _;
 use serde::Serialize;
 use tempfile::TempDir;
 
-use crate::harness::cluster::{Cluster, Server};
-use crate::harness::fio::{self, Target};
+use super::WRITE_BACK_TIME;
+use super::rig::Rig;
 use crate::harness::programs::Programs;
 use crate::host::disk_idle;
-use crate::report::{self, Options, Row, limit_row, number};
+use crate::report::{Row, limit_row, number};
 
 /// The ids of the rows, with their jobs.
 const JOBS: [(&str, &str); 2] = [
@@ -28,28 +26,13 @@ const JOBS: [(&str, &str); 2] = [
     ("instructions-write", "randwrite"),
 ];
 const INSTRUCTIONS_MAX: f64 = 0.7;
-/// Write-back starts after 2 s without writes, and is slow under callgrind.
-const WRITE_BACK_TIME: Duration = Duration::from_secs(6);
 /// Valgrind unmaps the vDSO, but only `/proc/self/auxv` says so. Without `prctl`, rustix reads that.
 const WITHOUT_PRCTL: &str =
     "strace -D -f -o /dev/null --seccomp-bpf -e trace=prctl -e inject=prctl:error=EINVAL";
 
-/// Arguments of `counts`.
-#[derive(Args, Debug)]
-pub struct CountsArgs {
-    #[command(flatten)]
-    options: Options,
-    /// Compare with the optimized binaries of an earlier release in this directory
-    #[arg(long, value_name = "DIR", value_parser = Programs::at)]
-    baseline: Programs,
-    /// Use `valgrind` and `vgdb` from this directory. They must know io_uring, as 3.27 does
-    #[arg(long, value_name = "DIR")]
-    valgrind: PathBuf,
-}
-
 /// Counts per request. The pairs are of the client and the daemon, at depth 32.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-struct Counts {
+pub struct Counts {
     instructions: [f64; 2],
     system_calls: [f64; 2],
     /// Of the whole machine, including fio, at depths 1 and 32.
@@ -58,17 +41,24 @@ struct Counts {
     device_requests: f64,
 }
 
-/// Measures both builds. True unless it is strict and a target is missed.
-pub fn run(args: &CountsArgs) -> Result<bool> {
-    let work = report::begin(&args.options)?;
-    let requests = if args.options.quick { 2000 } else { 20_000 };
+/// The counts of reads and of writes, by build.
+pub type Report = BTreeMap<&'static str, [Counts; 2]>;
+
+/// Measures this build and the baseline, with the tools in the directory `valgrind`.
+pub fn measure(quick: bool, baseline: &Programs, valgrind: &Path, work: &Path) -> Result<Report> {
+    let requests = if quick { 2000 } else { 20_000 };
     let mut report = BTreeMap::new();
-    for (name, build) in [("baseline", &args.baseline), ("ashlar", &Programs::own()?)] {
+    for (name, build) in [("baseline", baseline), ("ashlar", &Programs::own()?)] {
         let mut counts = [Counts::default(); 2];
-        count_instructions(args, build, &work, (name, requests), &mut counts)?;
-        count_natively(build, &work, (name, requests), &mut counts)?;
+        count_instructions(valgrind, build, work, (name, requests), &mut counts)?;
+        count_natively(build, work, (name, requests), &mut counts)?;
         report.insert(name, counts);
     }
+    Ok(report)
+}
+
+/// The rows with their targets, and a table of all counts.
+pub fn summarize(report: &Report) -> (Vec<Row>, String) {
     let mut text = format!(
         "{:<20}{:>22}{:>18}{:>20}{:>10}\n",
         "per request", "instructions", "system calls", "switches", "device"
@@ -79,7 +69,7 @@ pub fn run(args: &CountsArgs) -> Result<bool> {
     );
     let mut rows: Vec<Row> = Vec::new();
     for (index, (id, job)) in JOBS.into_iter().enumerate() {
-        for (name, counts) in &report {
+        for (name, counts) in report {
             let Counts {
                 instructions,
                 system_calls,
@@ -100,62 +90,18 @@ pub fn run(args: &CountsArgs) -> Result<bool> {
         );
         rows.push(limit_row(id, title, "of base", ratio, INSTRUCTIONS_MAX));
     }
-    report::conclude(&args.options, "counts.json", &report, &rows, &text)
-}
-
-/// A cluster with one full volume. The client stops first.
-struct Rig {
-    client: Server,
-    cluster: Cluster,
-    target: Target,
-    _sockets: TempDir,
-}
-
-impl Rig {
-    fn start(programs: Programs, work: &Path, name: &str) -> Result<Self> {
-        println!("{name}");
-        let options = "--daemons=1 --members=1 --disk-size=1GiB --log-size=64MiB --preallocate \
-                       --scrub-interval=0 --ready-timeout=120";
-        let mut cluster =
-            Cluster::measured_with(programs, work, name, &Vec::from_iter(options.split(' ')))?;
-        cluster.run("pool create main --replicas=1")?;
-        cluster.run("volume create v --size=256MiB")?;
-        let sockets = tempfile::tempdir()?;
-        let (export, socket) = ("v".to_owned(), sockets.path().join("v"));
-        let exports = [(export.clone(), socket.clone())];
-        let client = Server::nbd_client(&cluster, &exports, &work.join(format!("{name}.log")))?;
-        let target = Target::Nbd { socket, export };
-        fio::run(
-            work,
-            "fill",
-            &fio::job(&target, "--rw=write --bs=1M --iodepth=4"),
-        )?;
-        std::thread::sleep(WRITE_BACK_TIME);
-        cluster.discard_data();
-        Ok(Self {
-            client,
-            cluster,
-            target,
-            _sockets: sockets,
-        })
-    }
-
-    fn request(&self, work: &Path, job: &str, depth: u32, requests: u32) -> Result<()> {
-        let options =
-            format!("--rw={job} --bs=4k --iodepth={depth} --number_ios={requests} --norandommap");
-        fio::run(work, "counted", &fio::job(&self.target, &options)).map(drop)
-    }
+    (rows, text)
 }
 
 fn count_instructions(
-    args: &CountsArgs,
+    valgrind: &Path,
     build: &Programs,
     work: &Path,
     (name, requests): (&str, u32),
     counts: &mut [Counts; 2],
 ) -> Result<()> {
     let (tools, profiles) = (
-        std::path::absolute(&args.valgrind)?,
+        std::path::absolute(valgrind)?,
         work.join(format!("{name}-callgrind")),
     );
     // The profiles stay, for `callgrind_annotate`.
@@ -169,12 +115,8 @@ fn count_instructions(
     );
     let directory = TempDir::with_prefix_in("programs.", work)?;
     let programs = build.with_launcher(&launcher, directory.path())?;
-    let rig = Rig::start(programs, work, &format!("{name}-counted"))?;
-    let daemon = rig.cluster.pids("daemon-")?.pop();
-    let pids = [
-        rig.client.pid(),
-        daemon.context("the daemon is not running")?,
-    ];
+    let rig = Rig::start(programs, work, &format!("{name}-counted"), 1)?;
+    let pids = [rig.client.pid(), rig.daemon_pid()?];
     let order = |command: &str| {
         pids.iter().try_for_each(|pid| {
             let mut vgdb = Command::new(tools.join("vgdb"));
@@ -218,7 +160,7 @@ fn count_natively(
     (name, requests): (&str, u32),
     counts: &mut [Counts; 2],
 ) -> Result<()> {
-    let rig = Rig::start(build.clone(), work, name)?;
+    let rig = Rig::start(build.clone(), work, name, 1)?;
     let switches = || anyhow::Ok(procfs::KernelStats::current()?.ctxt as f64);
     for ((_, job), counts) in JOBS.into_iter().zip(counts) {
         for (index, depth) in [1, 32].into_iter().enumerate() {
