@@ -19,8 +19,8 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 use scenarios::{
-    backups, compare, costs, counts, csi, demo, disks, fairness, multi_attach, neighbours,
-    overhead, rebuild, scale, snapshots, speed, sustained,
+    backups, compare, costs, counts, csi, data_tls, demo, disks, fairness, multi_attach,
+    neighbours, overhead, rebuild, scale, snapshots, speed, sustained,
 };
 
 /// Run the Ashlar demo and benchmarks
@@ -38,7 +38,7 @@ enum Command {
     /// or a failed recovery
     Demo(demo::DemoArgs),
     /// Run `compare` on disk and on tmpfs, measure memory and failover, then run all other
-    /// benchmarks except `disks`, `costs`, `counts` and `backups`
+    /// benchmarks except `disks`, `costs`, `counts`, `tls` and `backups`
     Run(speed::RunArgs),
     /// Compare I/O performance and CPU cost with raw files, qemu-nbd, Ceph RBD and an earlier release
     Compare(compare::CompareArgs),
@@ -64,6 +64,8 @@ enum Command {
     Sharing(report::Options),
     /// Measure the overhead of QoS limits, tracing and an open dashboard on an unthrottled volume
     Overhead(report::Options),
+    /// Measure the throughput and CPU cost of TLS on data connections
+    Tls(report::Options),
     /// Measure the metadata leader's planning time and memory use for 1,000 simulated nodes
     Scale(scale::ScaleArgs),
     /// Count the bytes and memory that snapshots, restarts, resyncs and trims cost on large volumes
@@ -87,6 +89,7 @@ fn main() -> ExitCode {
         Command::Neighbours(options) => neighbours::run(&options),
         Command::Sharing(options) => multi_attach::run(&options),
         Command::Overhead(options) => overhead::run(&options),
+        Command::Tls(options) => data_tls::run(&options),
         Command::Costs(args) => costs::run(&args),
         Command::Backups(args) => backups::run(&args),
         Command::Scale(args) => scale::run(&args),

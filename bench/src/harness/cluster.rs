@@ -223,6 +223,14 @@ impl Cluster {
         sockets.collect()
     }
 
+    /// The option with which a client authenticates, or does not.
+    fn security_option(&self) -> String {
+        match self.directory.join("tls/admin") {
+            admin if admin.exists() => format!("--tls-dir={}", admin.display()),
+            _ => "--insecure".to_owned(),
+        }
+    }
+
     /// Runs an `ashlar` command whose arguments contain no spaces.
     pub fn run(&self, line: &str) -> Result<Value> {
         self.ashlar(&Vec::from_iter(line.split(' ')))
@@ -414,7 +422,7 @@ impl Server {
     ) -> Result<Self> {
         let mut arguments = vec![
             "serve".to_owned(),
-            "--insecure".into(),
+            cluster.security_option(),
             "--metadata".into(),
             cluster.metadata.clone(),
             "--node".into(),

@@ -5,6 +5,7 @@ pub mod compare;
 pub mod costs;
 pub mod counts;
 pub mod csi;
+pub mod data_tls;
 pub mod demo;
 pub mod disks;
 pub mod fairness;
