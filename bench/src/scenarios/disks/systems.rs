@@ -146,6 +146,8 @@ impl Ashlar {
             &format!("--disk-size={}", sizes.disk_bytes()),
             &format!("--log-size={}", sizes.wal_bytes()),
             "--scrub-interval=0",
+            // The files only hold the format until it moves to the modelled disks.
+            "--sparse",
         ];
         let mut cluster = Cluster::measured_with(programs, work, name, &options)?;
         cluster.move_to_modelled_disks()?;
