@@ -1,66 +1,78 @@
-//! Whether a thread looks for its next completion for a while before it sleeps: to be woken takes some 10 µs, more in a virtual machine.
+//! Whether a thread polls for its next completion before it sleeps (docs/internals/threads.md). A
+//! wake-up takes some 10 µs, and several times that in a virtual machine.
 //!
-//! A look gains that much if the wait is short, and costs [`WATCH_MAX`] of the processor if not. Which it would have been is seen from
-//! every wait, also from those without a look.
+//! A thread's waits tend to alternate: for a request, and for the disk or the replica that serves it.
+//! The wait before last therefore predicts the next. Polling saves one wake-up however long it takes,
+//! so only the shorter of the two is polled. Every wait is measured, polled or not.
 //!
 //! Invariants:
-//! - Looks in vain are at most one for [`IN_VAIN`] short waits, and a handful: threads with little to do sleep.
-//! - Who yields its processor to somebody with much to do gets it back late: it is not woken, so it preempts nobody. After that no look
-//!   follows for -[`BALANCE_MIN`] short waits.
+//! - At most one poll is in vain per [`IN_VAIN`] that succeed, and a handful more.
+//! - A thread that yields its processor to a busy one gets it back late, because nothing wakes it.
+//!   It then sleeps through its next -[`BALANCE_MIN`] short waits.
 
 use std::time::Duration;
 
-/// How long a look takes at most; a wait that takes less is short.
-pub(super) const WATCH_MAX: Duration = Duration::from_micros(100);
-/// A look that takes so long had its processor taken away: a turn of the scheduler is longer.
+/// The longest poll.
+pub(super) const WATCH_MAX: Duration = Duration::from_micros(200);
+/// A wait that costs no more to poll than to sleep through.
+const BRIEF: Duration = Duration::from_micros(20);
+/// A poll that takes this long has lost its processor.
 pub(super) const TAKEN_MIN: Duration = Duration::from_millis(1);
-/// Short waits in a row that make a thread a busy one.
-const SHORT_WAITS_MIN: u32 = 2;
-/// Short waits of a busy thread that pay for a look in vain.
+/// Successful polls that pay for one in vain.
 const IN_VAIN: i32 = 4;
-/// What can be saved up: some looks in vain when a thread has no more to do.
+/// What can be saved up for the end of a burst.
 const BALANCE_MAX: i32 = 16;
-/// As long as the balance is below 0, there are no looks.
+/// There are no polls while the balance is below 0.
 const BALANCE_MIN: i32 = -1000;
 
 /// See the module.
-#[derive(Default)]
 pub(super) struct Watch {
-    /// In a row.
-    short_waits: u32,
+    last: Duration,
+    before_last: Duration,
     balance: i32,
 }
 
+impl Default for Watch {
+    fn default() -> Self {
+        Self {
+            last: Duration::MAX,
+            before_last: Duration::MAX,
+            balance: 0,
+        }
+    }
+}
+
 impl Watch {
-    /// Whether the wait that begins is likely to be short.
+    /// Whether to poll in the wait that begins.
     pub fn is_worth_it(&self) -> bool {
-        self.short_waits >= SHORT_WAITS_MIN && self.balance >= 0
+        self.expects_short() && self.balance >= 0
     }
 
-    /// A wait is over; `short`: a look would have found, or did find, what ended it.
-    pub fn waited(&mut self, short: bool) {
-        if self.short_waits >= SHORT_WAITS_MIN {
-            let change = if short { 1 } else { -IN_VAIN };
+    /// Records a wait. `found`: a completion ended it, and not a deadline.
+    pub fn waited(&mut self, took: Duration, found: bool) {
+        let took = if found { took } else { Duration::MAX };
+        if self.expects_short() {
+            let change = if took < WATCH_MAX { 1 } else { -IN_VAIN };
             self.balance = (self.balance + change).clamp(BALANCE_MIN, BALANCE_MAX);
         }
-        self.short_waits = if short {
-            self.short_waits.saturating_add(1)
-        } else {
-            0
-        };
+        self.before_last = std::mem::replace(&mut self.last, took);
     }
 
-    /// Somebody else kept the processor during a look.
+    /// Another thread kept the processor during a poll.
     pub fn taken(&mut self) {
         self.balance = BALANCE_MIN;
     }
 
-    /// Of a thread that looks at its next wait.
+    fn expects_short(&self) -> bool {
+        self.before_last < self.last.clamp(BRIEF, WATCH_MAX)
+    }
+
+    /// Of a thread that polls in its next wait.
     #[cfg(test)]
     pub fn busy() -> Self {
         Self {
-            short_waits: SHORT_WAITS_MIN,
-            balance: 0,
+            before_last: Duration::ZERO,
+            ..Self::default()
         }
     }
 }
@@ -69,39 +81,42 @@ impl Watch {
 mod tests {
     use super::*;
 
-    /// Looks in vain in a hundred bursts, each of so many short waits and a long one.
-    fn in_vain(watch: &mut Watch, burst: u32) -> u32 {
-        (0..100)
-            .map(|_| {
-                (0..burst).for_each(|_| watch.waited(true));
-                let looks = watch.is_worth_it();
-                watch.waited(false);
-                u32::from(looks)
-            })
-            .sum()
+    /// The polls of each wait, in 100 cycles of waits of so many microseconds.
+    fn polls<const N: usize>(watch: &mut Watch, cycle: [u64; N]) -> [u32; N] {
+        let mut polls = [0; N];
+        for at in (0..N).cycle().take(100 * N) {
+            polls[at] += u32::from(watch.is_worth_it());
+            watch.waited(Duration::from_micros(cycle[at]), true);
+        }
+        polls
     }
 
     #[test]
-    fn a_thread_with_little_to_do_soon_sleeps_and_a_busy_one_goes_on_looking() {
+    fn only_the_shorter_of_two_waits_is_polled_unless_both_are_brief() {
+        assert_eq!(polls(&mut Watch::default(), [60, 90]), [99, 0]);
+        assert_eq!(polls(&mut Watch::default(), [5000, 60]), [0, 99]);
+        assert_eq!(polls(&mut Watch::default(), [5, 10]), [99, 99]);
+        assert_eq!(polls(&mut Watch::default(), [250, 600]), [0, 0]);
+    }
+
+    #[test]
+    fn polls_in_vain_soon_end_and_are_paid_for_later() {
         let mut watch = Watch::default();
-        assert!(in_vain(&mut watch, 4) < 5, "a request now and then");
-        assert_eq!(in_vain(&mut watch, 5), 0, "nothing was forgotten");
-        (0..2000).for_each(|_| watch.waited(true));
-        assert_eq!(in_vain(&mut watch, 50), 100, "there is much to gain");
-        assert!(in_vain(&mut watch, 4) < 15);
+        let in_vain: u32 = polls(&mut watch, [10, 5000, 5000]).iter().sum();
+        assert_eq!(in_vain, 1);
+        assert_eq!(polls(&mut watch, [10, 10]), [0, 0]);
+        polls(&mut watch, [10, 10]);
+        polls(&mut watch, [10, 10]);
+        assert_eq!(polls(&mut watch, [10, 10]), [100, 100]);
     }
 
     #[test]
-    fn who_lost_its_processor_by_a_look_sleeps_for_long() {
+    fn a_thread_that_lost_its_processor_sleeps_for_long() {
         let mut watch = Watch::busy();
         assert!(watch.is_worth_it());
         watch.taken();
-        let looks = (0..900).filter(|_| {
-            watch.waited(true);
-            watch.is_worth_it()
-        });
-        assert_eq!(looks.count(), 0);
-        (0..200).for_each(|_| watch.waited(true));
-        assert!(watch.is_worth_it(), "it may have left");
+        assert_eq!(polls(&mut watch, [10; 9]), [0; 9]);
+        polls(&mut watch, [10; 2]);
+        assert!(watch.is_worth_it(), "the other thread may have left");
     }
 }

@@ -94,8 +94,7 @@ impl Epoll {
             self.collect(timeout)?;
             now = clock::now();
         }
-        self.watch
-            .waited(!self.completed.is_empty() && now.since(begun) < WATCH_MAX);
+        (self.watch).waited(now.since(begun), !self.completed.is_empty());
         Ok(now)
     }
 

@@ -131,7 +131,7 @@ impl Uring {
         // No look finds a deadline earlier.
         let found = !self.uring.completion().is_empty();
         let now = clock::now();
-        self.watch.waited(found && now.since(begun) < WATCH_MAX);
+        self.watch.waited(now.since(begun), found);
         self.sleeper.waited(now.since(begun));
         (result, now)
     }
