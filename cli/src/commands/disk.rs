@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use ashlar_platform::input::labels::{Changes, Labels};
 use ashlar_platform::os::random::request_id;
 use ashlar_proto::rpc::{daemon as daemon_pb, metadata as pb};
+use ashlar_proto::unstable::device;
 use clap::Subcommand;
 use comfy_table::Cell;
 use serde::Serialize;
@@ -248,11 +249,14 @@ pub async fn run(command: &DiskCommand, context: &mut Context) -> Result<()> {
             let new = match served {
                 Some(disk) => disk.disk_id.clone(),
                 None => {
+                    let mut labels = old.labels.clone();
+                    // It describes the old disk, and would override what the daemon detects.
+                    labels.remove(device::LABEL);
                     let request = daemon_pb::AddDiskRequest {
                         path: path.clone(),
                         format: *format,
                         size_bytes: size.unwrap_or(0),
-                        labels: old.labels.clone(),
+                        labels,
                         request_id: request_id(),
                         keep_free_percent: 0,
                         peers_with_file: 0,

@@ -133,6 +133,7 @@ fn a_disk_is_replaced_in_place_and_taken_out() {
     write(&mut client, 128, 1);
     let old = disk_of(&cluster, "node-2");
     let id = old["id"].as_str().unwrap();
+    cluster.ok(&["disk", "label", id, "tier=fast", "ashlar.io/device=old"]);
     let refused = cluster.ashlar(&["disk", "remove", id]);
     assert_eq!(refused.status.code(), Some(4));
     let text = String::from_utf8_lossy(&refused.stderr).into_owned();
@@ -155,6 +156,8 @@ fn a_disk_is_replaced_in_place_and_taken_out() {
     assert_eq!(disks.as_array().unwrap().len(), 1);
     assert_eq!(disks[0]["path"], path);
     assert_eq!(disks[0]["replicas"], 1);
+    assert_eq!(disks[0]["labels"]["tier"], "fast");
+    assert!(disks[0]["labels"]["ashlar.io/device"].is_null());
     cluster.wait_redundant("v", Duration::from_secs(10));
     for other in ["daemon-1", "daemon-3"] {
         cluster.ok(&["dev", "kill", other]);
