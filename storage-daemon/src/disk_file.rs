@@ -2,6 +2,7 @@
 //!
 //! Invariants:
 //! - Only a blank disk is formatted, unless forced.
+//! - A disk with a partition table is foreign, even if the second copy of a superblock survives.
 //! - A disk joins a cluster at its first registration and never changes it.
 //! - The disk secret is written once, at format time.
 
@@ -127,8 +128,20 @@ fn of_copies(
     }
 }
 
+/// Whether a disk's first block has an MBR with a partition, as GPT disks do too.
+fn has_partitions(block: &[u8]) -> bool {
+    let entries = || block[446..510].chunks_exact(16);
+    block[510..512] == [0x55, 0xaa]
+        && entries().all(|entry| matches!(entry[0], 0 | 0x80))
+        && entries().any(|entry| entry[4] != 0)
+        && Superblock::decode(block).is_err()
+}
+
 /// Looks what is on a disk.
 pub fn contents(disk: &DiskFile) -> Result<Contents, DiskError> {
+    if (disk.read_at(0, COPY_BYTES)).is_ok_and(|block| has_partitions(&block)) {
+        return Ok(Contents::Foreign);
+    }
     let there = SUPERBLOCK_OFFSETS
         .into_iter()
         .filter(|offset| offset + COPY_BYTES as u64 <= disk.size());
@@ -402,6 +415,25 @@ mod tests {
             size_bytes: Some(SIZE),
             ..FormatRequest::default()
         }
+    }
+
+    #[test]
+    fn a_disk_that_was_partitioned_since_is_foreign() {
+        use std::os::unix::fs::FileExt as _;
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("disk");
+        format(&path, &request()).unwrap();
+        let file = std::fs::File::options().write(true).open(&path).unwrap();
+        // The protective MBR of a GPT. Partitioning tools keep the bytes before it.
+        let mut table = [0; 66];
+        (table[4], table[64], table[65]) = (0xee, 0x55, 0xaa);
+        file.write_all_at(&table[..64], 446).unwrap();
+        assert!(identity(&path).is_ok(), "one corrupt copy is tolerated");
+        file.write_all_at(&table, 446).unwrap();
+        let found = identity(&path);
+        assert!(matches!(found, Err(DiskError::NotFormatted { .. })));
+        let formatted = format(&path, &FormatRequest::default());
+        assert!(matches!(formatted, Err(DiskError::Foreign { .. })));
     }
 
     /// Unwritten extents count as holes.
