@@ -53,7 +53,8 @@ impl Daemon {
         let Ok(client) = FailoverClient::new(addresses, tls, ConnectOptions::default()) else {
             return;
         };
-        let (mut reported, mut age) = ((Vec::new(), Vec::new()), 0);
+        // Even an empty first report is sent, to replace that of the previous process.
+        let (mut reported, mut age) = (None, 0);
         loop {
             tokio::time::sleep(CHECK_PERIOD).await;
             let (cluster, reasons) = match (binding.id(), binding.outvoted_by()) {
@@ -65,15 +66,15 @@ impl Daemon {
             let shortages = self.cache_shortages().await;
             let is_empty = reasons.is_empty() && shortages.is_empty();
             let report = (reasons, shortages);
-            if report == reported && (is_empty || age < CHECKS_PER_REPORT) {
+            if reported.as_ref() == Some(&report) && (is_empty || age < CHECKS_PER_REPORT) {
                 continue;
             }
-            (reported, age) = (report, 0);
+            (reported, age) = (Some(report.clone()), 0);
             let request = ReportDisksRequest {
                 cluster_id: cluster.to_vec(),
                 node_name: self.config.node_name.clone(),
-                unserved: reported.0.clone(),
-                cache_shortages: reported.1.clone(),
+                unserved: report.0,
+                cache_shortages: report.1,
             };
             let send = |channel| {
                 let request = request.clone();
