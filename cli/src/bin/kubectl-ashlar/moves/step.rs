@@ -129,6 +129,10 @@ impl<'a> Move<'a> {
     }
 
     fn prepare(&self, rules: Rules<'_>) -> Step<'a> {
+        // First, because a refusal decides what happens to the new volume.
+        if let Some(State::Failed(why)) = self.mover().map(mover::state) {
+            return self.give_up(&why);
+        }
         if rules.cancels {
             return self.give_up("the move was cancelled");
         }
@@ -552,6 +556,7 @@ mod tests {
         for (volume, status, cancels, before, after) in [
             ("pvc-copy", &running, true, "Retain", "Delete"),
             ("pvc-copy", &refused, false, "Delete", "Retain"),
+            ("pvc-copy", &refused, true, "Retain", "Retain"),
             ("pvc-older", &copied, true, "Retain", "Retain"),
             ("pvc-older", &copied, true, "Delete", "Delete"),
             ("pvc-older", &running, true, "Delete", "Retain"),
