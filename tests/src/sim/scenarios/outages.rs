@@ -144,8 +144,9 @@ fn a_volume_that_is_first_opened_without_a_node_is_completed_when_it_returns() {
         run_until(cluster, "the open", |cluster| is_idle(cluster));
         write(cluster);
         run_until(cluster, "the writes", |cluster| is_idle(cluster));
+        // It is stale, or rebuilding if the leader had not yet missed the node's heartbeats.
         let third = cluster.metadata.volume().groups[0][2];
-        assert_eq!(third.state, ReplicaState::Stale);
+        assert_ne!(third.state, ReplicaState::InSync);
         verify(cluster, &[3]);
     }
 }
