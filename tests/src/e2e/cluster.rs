@@ -1,13 +1,12 @@
 //! A cluster of real processes, made and driven by the `ashlar` binary as a user would.
 
-use std::fs::File;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
 use tempfile::TempDir;
 
+use super::ports::Ports;
 use super::tools::{binary, wait_until};
 use super::watchdog::Watchdog;
 
@@ -73,36 +72,6 @@ impl ClusterSpec {
     #[must_use]
     pub fn with_disks(self, disk_size: &'static str) -> Self {
         Self { disk_size, ..self }
-    }
-}
-
-/// Ports that no other cluster of tests takes, as it would when one of them is free because its process was killed.
-struct Ports {
-    first: u16,
-    _lock: File,
-}
-
-impl Ports {
-    /// Of each cluster.
-    const COUNT: u16 = 100;
-
-    /// Some that are free.
-    fn take(address: &str) -> Self {
-        let locks = std::env::temp_dir().join("ashlar-test-ports");
-        std::fs::create_dir_all(&locks).expect("a directory for locks");
-        let firsts = (20_000..32_000).step_by(Self::COUNT.into());
-        // Others begin elsewhere.
-        let mut firsts: Vec<u16> = firsts.collect();
-        let others = std::process::id() as usize % firsts.len();
-        firsts.rotate_left(others);
-        let taken = firsts.into_iter().find_map(|first| {
-            let lock = File::create(locks.join(first.to_string())).ok()?;
-            lock.try_lock().ok()?;
-            let mut ports = first..first + Self::COUNT;
-            let are_free = ports.all(|port| TcpListener::bind((address, port)).is_ok());
-            are_free.then(|| Self { first, _lock: lock })
-        });
-        taken.expect("free ports")
     }
 }
 

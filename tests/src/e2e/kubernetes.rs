@@ -9,7 +9,7 @@
 mod proxy;
 
 use std::fs::{self, File};
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use self::proxy::Proxy;
+use super::ports::free_port;
 use super::tools::{Helper, go_tool, have, run_ok, wait_until};
 
 /// The namespace of the chart's release.
@@ -114,8 +115,7 @@ impl Kubernetes {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let ca = Certificate::from_der(own.cert.der()).expect("a certificate");
         let client = reqwest::Client::builder().no_proxy().timeout(LIMIT);
-        let free = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let address = free.local_addr().expect("its address");
+        let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
         let runtime = Runtime::new().expect("a runtime");
         let mut kubernetes = Self {
             processes: Vec::new(),
@@ -126,7 +126,6 @@ impl Kubernetes {
             client: client.tls_certs_only([ca]).build().expect("a client"),
             runtime,
         };
-        drop(free);
         kubernetes.start_api_server();
         kubernetes.create("namespaces", &json!({ "metadata": { "name": NAMESPACE } }));
         kubernetes.install(&["serviceaccounts", "rbac"]);

@@ -1,6 +1,5 @@
 //! A real S3 server (versitygw over a directory) on a port of loopback.
 
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Stdio};
 use std::time::Duration;
@@ -8,6 +7,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use super::cluster::Cluster;
+use super::ports::free_port;
 use super::tools::{go_tool, have, wait_until};
 
 const ADDRESS: &str = "127.0.0.1";
@@ -39,10 +39,7 @@ impl S3Server {
         let data = directory.path().join("data");
         std::fs::create_dir_all(data.join(bucket)).expect("a bucket");
         std::fs::create_dir_all(directory.path().join("attributes")).expect("a directory");
-        // Free a moment ago; nobody else asks for this one.
-        let probe = TcpListener::bind((ADDRESS, 0)).expect("a port");
-        let port = probe.local_addr().expect("its number").port();
-        drop(probe);
+        let port = free_port();
         let log = std::fs::File::create(directory.path().join("log")).expect("log");
         let child = cluster
             .command(Path::new(&program))

@@ -2,7 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use ashlar_tests::e2e::csi::{Driver, block, create, mount};
-use ashlar_tests::e2e::{Cluster, ClusterSpec, go_tool, have, run};
+use ashlar_tests::e2e::{Cluster, ClusterSpec, free_address, go_tool, have, run};
 use csi_driver::rpc::volume_capability::access_mode::Mode;
 use csi_driver::rpc::{self, CapacityRange};
 use tonic::Code;
@@ -573,11 +573,8 @@ fn metrics_count_requests_by_method_and_code() {
     }
     let cluster = Cluster::up(ClusterSpec::default());
     cluster.ok(&["pool", "create", "default"]);
-    let port = std::net::TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap();
-    let driver = Driver::start(&cluster, "csi", "node-1", &["--metrics", &port.to_string()]);
+    let address = free_address();
+    let driver = Driver::start(&cluster, "csi", "node-1", &["--metrics", &address]);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let mut controller = driver.controller();
@@ -590,7 +587,7 @@ fn metrics_count_requests_by_method_and_code() {
             .await
             .unwrap_err();
     });
-    let output = run("curl", &["-sS", &format!("http://{port}/metrics")]);
+    let output = run("curl", &["-sS", &format!("http://{address}/metrics")]);
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     for code in ["Ok", "AlreadyExists"] {
         let series =

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use ashlar_tests::e2e::{
-    Cluster, ClusterSpec, Export, NbdClient, exposition, have, run_ok, wait_until,
+    Cluster, ClusterSpec, Export, NbdClient, exposition, free_address, have, run_ok, wait_until,
 };
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -163,10 +163,7 @@ fn limits_change_under_load_and_outlive_the_client() {
     let cluster = cluster();
     // At 32 KiB per second, 16 MiB is a debt of over eight minutes.
     const LARGE: usize = 16 << 20;
-    let address = {
-        let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        free.local_addr().unwrap().to_string()
-    };
+    let address = free_address();
     let export = Export::start_with(&cluster, "v", "v", &["--metrics", &address]);
     let connect = || NbdClient::connect_unix(export.socket(), "v").unwrap();
     let (mut writer, mut other) = (connect(), connect());

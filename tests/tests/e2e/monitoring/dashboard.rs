@@ -11,19 +11,13 @@ use std::time::Duration;
 use ashlar_proto::access::Role;
 use ashlar_tests::e2e::{
     Authority, Cluster, ClusterSpec, Export, Helper, NbdClient, RestartedDaemon, binary,
-    exposition, have, run, wait_until,
+    exposition, free_address, have, run, wait_until,
 };
 use serde_json::{Value, json};
 
 const LIMIT: Duration = Duration::from_secs(40);
 const MIB: u64 = 1 << 20;
 const TOKEN: &str = "correct-horse-battery";
-
-/// An address of loopback that is free now.
-fn free_address() -> String {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    listener.local_addr().unwrap().to_string()
-}
 
 /// A member that does not lead, started again with the dashboard.
 fn follower_with_dashboard(cluster: &Cluster, address: &str, more: &[&str]) -> RestartedDaemon {

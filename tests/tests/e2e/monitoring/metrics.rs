@@ -4,16 +4,12 @@
 use std::time::Duration;
 
 use ashlar_tests::e2e::csi::{Driver, create};
-use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, NbdClient, exposition, wait_until};
+use ashlar_tests::e2e::{
+    Cluster, ClusterSpec, Export, NbdClient, exposition, free_address, wait_until,
+};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const MIB: u64 = 1 << 20;
-
-/// An address of loopback that is free now.
-fn free_address() -> String {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    listener.local_addr().unwrap().to_string()
-}
 
 #[test]
 fn every_daemon_of_a_development_cluster_is_scraped_and_shows_what_is_documented() {

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use ashlar_tests::e2e::uml::{Kernel, Network};
 use ashlar_tests::e2e::{
-    AttachNode, Cluster, ClusterSpec, Export, Helper, NbdClient, binary, have, run, run_ok,
-    skipped, wait_until,
+    AttachNode, Cluster, ClusterSpec, Export, Helper, NbdClient, binary, free_address, have, run,
+    run_ok, skipped, wait_until,
 };
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -37,12 +37,6 @@ fn small_cluster(members: u32, daemons: u32, tls: bool) -> Cluster {
         tls,
         ..ClusterSpec::default()
     })
-}
-
-/// An address on loopback that was free a moment ago.
-fn free_address() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    listener.local_addr().unwrap().to_string()
 }
 
 fn terminate(process: &mut Helper) {

@@ -1,7 +1,6 @@
 //! TLS for NBD over TCP and for the data protocol.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
@@ -10,14 +9,9 @@ use ashlar_proto::access::Role;
 use ashlar_proto::address::{DATA_PROTOCOL, DataAddress};
 use ashlar_tests::e2e::exposition::wait_metric;
 use ashlar_tests::e2e::{
-    Authority, Cluster, ClusterSpec, Export, Helper, NbdClient, RestartedDaemon, have, run, run_ok,
-    wait_data_tls, wait_until,
+    Authority, Cluster, ClusterSpec, Export, Helper, NbdClient, RestartedDaemon, free_port, have,
+    run, run_ok, wait_data_tls, wait_until,
 };
-
-fn free_port() -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    listener.local_addr().unwrap().port()
-}
 
 fn text(path: &Path) -> &str {
     path.to_str().unwrap()

@@ -5,10 +5,10 @@
 mod agents;
 mod world;
 
-use std::net::TcpListener;
 use std::time::Instant;
 
 use ashlar_tests::e2e::exposition::scrape_at;
+use ashlar_tests::e2e::free_address;
 use serde_json::{Value, json};
 
 use self::agents::list;
@@ -20,11 +20,6 @@ const PODS: &str = "apps/pods";
 
 fn text(value: &Value) -> String {
     value.as_str().unwrap().to_owned()
-}
-
-fn free_address() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    listener.local_addr().unwrap().to_string()
 }
 
 fn metric(address: &str, name: &str, labels: &[(&str, &str)]) -> Option<f64> {
