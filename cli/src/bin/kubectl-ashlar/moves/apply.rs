@@ -113,6 +113,7 @@ fn round(
     let mut movers = copying.filter(|m| m.mover().is_some()).count();
     let rules = Rules {
         image: &plan.image,
+        driver: &options.driver,
         may_start_mover: false,
         may_fence: !moves.values().any(Move::is_unprepared),
         restarts: options.restart,

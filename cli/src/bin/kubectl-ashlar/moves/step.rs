@@ -47,6 +47,8 @@ pub enum Step<'a> {
 #[derive(Clone, Copy)]
 pub struct Rules<'a> {
     pub image: &'a str,
+    /// The name of Ashlar's CSI driver.
+    pub driver: &'a str,
     pub may_start_mover: bool,
     /// No other move of the command is unprepared, so the workload is down only once.
     pub may_fence: bool,
@@ -240,7 +242,7 @@ impl<'a> Move<'a> {
         if let Some(claim) = self.temporary_claim() {
             let step = match (outcome, self.view.volume_of(claim)) {
                 (Outcome::Old(why), Some(copy)) => {
-                    discard(copy, claim, why, self.record.is_accepted)
+                    discard(copy, claim, why, self.record.is_accepted, rules.driver)
                 }
                 _ => None,
             };
@@ -379,11 +381,18 @@ impl<'a> Move<'a> {
 }
 
 /// Makes an unused copy go with its claim, also under `Retain`, if it was provisioned for that claim.
-/// Any other volume may have someone else's files, and follows its policy only if it was accepted.
-fn discard<'a>(copy: &'a Value, claim: &Value, why: &str, is_accepted: bool) -> Option<Step<'a>> {
+/// A volume that may have someone else's files is kept.
+fn discard<'a>(
+    copy: &'a Value,
+    claim: &Value,
+    why: &str,
+    is_accepted: bool,
+    driver: &str,
+) -> Option<Step<'a>> {
     let mut settings = Settings::of(copy);
-    // A provisioner may give a new volume an existing directory.
-    if name(copy).ends_with(uid(claim)) && !why.starts_with(mover::NOT_EMPTY) {
+    // Another provisioner may give a new volume an existing directory.
+    let is_blank = copy["spec"]["csi"]["driver"] == driver && !why.starts_with(mover::NOT_EMPTY);
+    if name(copy).ends_with(uid(claim)) && (is_accepted || is_blank) {
         "Delete".clone_into(&mut settings.policy);
     } else if !is_accepted {
         "Retain".clone_into(&mut settings.policy);
@@ -408,6 +417,7 @@ mod tests {
 
     const RULES: Rules<'static> = Rules {
         image: "image",
+        driver: "csi.ashlar.io",
         may_start_mover: true,
         may_fence: true,
         restarts: false,
@@ -557,6 +567,8 @@ mod tests {
             ("pvc-copy", &running, true, "Retain", "Delete"),
             ("pvc-copy", &refused, false, "Delete", "Retain"),
             ("pvc-copy", &refused, true, "Retain", "Retain"),
+            ("nfs-copy", &running, true, "Delete", "Retain"),
+            ("nfs-copy", &copied, true, "Retain", "Delete"),
             ("pvc-older", &copied, true, "Retain", "Retain"),
             ("pvc-older", &copied, true, "Delete", "Delete"),
             ("pvc-older", &running, true, "Delete", "Retain"),
@@ -568,13 +580,17 @@ mod tests {
             view.claims[1] = claim("copy", volume);
             view.volumes[1]["metadata"]["name"] = json!(volume);
             view.volumes[1]["spec"]["persistentVolumeReclaimPolicy"] = json!(before);
+            if volume.starts_with("pvc-") {
+                view.volumes[1]["spec"]["csi"] = json!({ "driver": rules.driver });
+            }
             let Step::Patch(_, patch) = next_of(&view, record(None), rules) else {
                 panic!("{volume} {status}")
             };
             let failed = Record::of(&patch).unwrap().unwrap();
             view.pods.clear();
             if let Step::Patch(_, patch) = next_of(&view, failed.clone(), rules) {
-                view.volumes[1]["spec"] = patch["spec"].clone();
+                let key = "persistentVolumeReclaimPolicy";
+                view.volumes[1]["spec"][key] = patch["spec"][key].clone();
             }
             let policy = &view.volumes[1]["spec"]["persistentVolumeReclaimPolicy"];
             assert_eq!(policy, after, "{volume} {status}");
