@@ -354,21 +354,23 @@ impl State {
         }
     }
 
-    /// The failure domain of a registered disk. A device's domain is that of its first disk.
+    /// The failure domain of a registered disk.
     pub fn domain_of(&self, level: FailureDomain, disk: DiskId) -> Option<Domain> {
-        let mut disk = self.topology.disks().get(&disk)?;
+        let disk = self.topology.disks().get(&disk)?;
+        Some(self.domain_on(level, disk, self.topology.nodes().get(&disk.node)?))
+    }
+
+    /// The same, for a disk and its node. A device's domain is that of its first disk.
+    pub(crate) fn domain_on(&self, level: FailureDomain, disk: &Disk, node: &Node) -> Domain {
+        let mut first = None;
         if level == FailureDomain::Disk
             && self.supports(Feature::Devices)
             && let Some(name) = disk.labels.get(device::LABEL)
         {
             let mut neighbors = self.disks_of(disk.node).filter_map(|id| self.disk(id));
-            disk = neighbors.find(|d| d.labels.get(device::LABEL) == Some(name))?;
+            first = neighbors.find(|d| d.labels.get(device::LABEL) == Some(name));
         }
-        Some(Domain::of(
-            level,
-            disk,
-            self.topology.nodes().get(&disk.node)?,
-        ))
+        Domain::of(level, first.unwrap_or(disk), node)
     }
 
     fn note(&mut self, change: Change) {

@@ -103,7 +103,7 @@ impl<'a> Candidate<'a> {
         }
         Some(Self {
             disk,
-            domain: Arc::new(state.domain_of(spec.failure_domain, disk.id)?),
+            domain: Arc::new(state.domain_on(spec.failure_domain, disk, node)),
             zone: node.labels.get(ZONE_LABEL).map(String::as_str),
             used: view.settled_bytes(disk.id),
             occupied: view.used_bytes(disk.id),
