@@ -135,11 +135,29 @@ fn watch_recovery(
     Ok(())
 }
 
+/// The volumes with a replica on `node`, or a group with too few in sync. A planned move adds a
+/// replica that is not in sync yet, and takes no redundancy away.
+fn short_volumes(volumes: &Value, replicas: &Value, node: &str) -> BTreeSet<String> {
+    let is_short = |volume: &&Value| {
+        let own = || rows(replicas).filter(|r| r["volume"] == volume["name"]);
+        own().any(|replica| {
+            let in_sync =
+                own().filter(|r| r["group"] == replica["group"] && r["state"] == "in-sync");
+            let wanted = volume["replicas"].as_u64().unwrap_or(u64::MAX);
+            replica["node"] == node || (in_sync.count() as u64) < wanted
+        })
+    };
+    let names = rows(volumes)
+        .filter(is_short)
+        .filter_map(|v| v["name"].as_str());
+    names.map(str::to_owned).collect()
+}
+
 /// What the cluster reports while a node is out, beside the truth.
 struct Sample {
     status: Value,
     volumes: Value,
-    /// The volumes with a replica that is on that node or not in sync.
+    /// See [`short_volumes`].
     short: BTreeSet<String>,
     node_has_replicas: bool,
 }
@@ -147,17 +165,15 @@ struct Sample {
 impl Sample {
     /// `None`: the replicas changed meanwhile.
     fn take(cluster: &Cluster, node: &str) -> Result<Option<Self>> {
-        let truth = || -> Result<_> {
-            let replicas = cluster.ashlar(&["replica", "list"])?;
-            let short = rows(&replicas).filter(|r| r["node"] == node || r["state"] != "in-sync");
-            let short = short.filter_map(|r| r["volume"].as_str().map(str::to_owned));
-            let short: BTreeSet<_> = short.collect();
-            Ok((short, rows(&replicas).any(|r| r["node"] == node)))
-        };
-        let before = truth()?;
+        let before = cluster.ashlar(&["replica", "list"])?;
         let status = cluster.ashlar(&["cluster", "status"])?;
         let volumes = cluster.ashlar(&["volume", "list"])?;
-        Ok((before == truth()?).then_some(Self {
+        let after = cluster.ashlar(&["replica", "list"])?;
+        let [before, after] = [before, after].map(|replicas| {
+            let is_on_node = rows(&replicas).any(|r| r["node"] == node);
+            (short_volumes(&volumes, &replicas, node), is_on_node)
+        });
+        Ok((before == after).then_some(Self {
             status,
             volumes,
             short: before.0,
@@ -187,6 +203,18 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_rebuild_is_a_lack_unless_its_group_is_whole() {
+        let is_short = |replicas: &[(&str, u8, &str)]| {
+            let row = |&(node, group, state): &(&str, u8, &str)| json!({"volume": "a", "node": node, "group": group, "state": state});
+            let volumes = json!([{"name": "a", "replicas": 1}]);
+            !short_volumes(&volumes, &replicas.iter().map(row).collect(), "out").is_empty()
+        };
+        assert!(!is_short(&[("x", 0, "in-sync"), ("y", 0, "rebuilding")]));
+        assert!(is_short(&[("x", 0, "in-sync"), ("y", 1, "rebuilding")]));
+        assert!(is_short(&[("out", 0, "in-sync")]));
+    }
 
     #[test]
     fn a_false_ok_and_an_unnamed_node_are_violations() {
