@@ -4,6 +4,9 @@ use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 
 use crate::objects::is_deleting;
 
+/// On a claim that waits for the VolumeFork of the same name. The value is that name.
+pub const FORK_ANNOTATION: &str = "ashlar.io/fork";
+
 /// Taints with which autoscalers cordon a node.
 const REMOVAL_TAINTS: [&str; 2] = ["ToBeDeletedByClusterAutoscaler", "karpenter.sh/disrupted"];
 

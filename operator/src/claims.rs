@@ -12,10 +12,11 @@ use ashlar_proto::labels::{self, CLAIM_ANNOTATION_PREFIX, CLAIM_LABEL_PREFIX};
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::unstable::affinity::{PINNED_NODE, UNPINNED};
 use ashlar_proto::unstable::claims::KEPT_ANNOTATION;
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim, Pod};
 use kube::ResourceExt as _;
 
 use crate::context::{Context, annotation};
+use crate::points::owner::{self, Owner};
 use crate::{metadata, sets};
 
 /// A volume has at most 64 labels. The copies of a claim's metadata leave the rest to users.
@@ -45,6 +46,7 @@ pub async fn record(
     volume: &pb::Volume,
     persistent: &PersistentVolume,
     claim: &PersistentVolumeClaim,
+    namespace: &Namespace,
     user: Option<&Pod>,
 ) -> metadata::Result<()> {
     // A standby gets its labels from the primary, and those of a restoring volume cannot change.
@@ -65,7 +67,9 @@ pub async fn record(
         claim.name_any()
     );
     let is_unpinned = volume.labels.contains_key(PINNED_NODE) && spec.node_affinity.is_none();
+    let owner = Owner::of(volume, persistent, namespace);
     let fields = [
+        (owner::LABEL, Some(owner.to_string())),
         (labels::BOUND_CLAIM, Some(name)),
         (labels::CLAIM_REQUEST, smaller_request(claim, volume)),
         (labels::BOUND_VOLUME, Some(id.to_string())),

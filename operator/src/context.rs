@@ -1,10 +1,13 @@
 //! What the controllers share: clients, settings and caches.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ashlar_kube::events::EventQueue;
 use ashlar_kube::{Cache, Client, Object};
-use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{
+    ConfigMap, Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod,
+};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::ResourceExt as _;
 use serde_json::{Value, json};
@@ -27,6 +30,7 @@ pub struct Context {
     pub claims: Cache<PersistentVolumeClaim>,
     pub volumes: Cache<PersistentVolume>,
     pub classes: Cache<StorageClass>,
+    namespaces: Cache<Namespace>,
 }
 
 impl Context {
@@ -44,6 +48,7 @@ impl Context {
             claims: Cache::watch(api.own(), "", |_| (), None),
             volumes: Cache::watch(api.all(), "", |_| (), None),
             classes: Cache::watch(api.all(), "", |_| (), None),
+            namespaces: Cache::watch(api.all(), "", |_| (), None),
             api,
             metadata,
             config,
@@ -53,7 +58,8 @@ impl Context {
             cx.pods.ready(),
             cx.claims.ready(),
             cx.volumes.ready(),
-            cx.classes.ready()
+            cx.classes.ready(),
+            cx.namespaces.ready()
         );
         cx
     }
@@ -63,6 +69,11 @@ impl Context {
         let mut pods = self.pods.objects();
         pods.retain(|pod| label(&**pod, COMPONENT) == Some(component));
         pods
+    }
+
+    pub fn namespaces_by_name(&self) -> BTreeMap<String, Arc<Namespace>> {
+        let all = self.namespaces.objects().into_iter();
+        all.map(|found| (found.name_any(), found)).collect()
     }
 
     /// The labels of an object that the operator creates.

@@ -4,7 +4,8 @@
 //! |---|---|
 //! | `nodes`, `overrides` | Drain guards, deleted nodes, disk files and StorageNodes |
 //! | `members` | Volumes and moves of the metadata members |
-//! | `pools`, `space`, `volumes`, `reverts` | StoragePools, StorageVolumes with claim events, VolumeReverts |
+//! | `pools`, `space`, `volumes` | StoragePools, and StorageVolumes with claim events |
+//! | `points`, `reverts`, `forks` | RestorePoints, VolumeReverts and VolumeForks |
 //! | `certificates` | The signer of node certificates, the agent that requests them, the first Secrets, and the copy of the CA |
 //! | `tunnels` | The NetworkPolicy for the nodes' tunnel addresses |
 //! | `release` | The CRDs, and a Helm release whose uninstall was refused |
@@ -19,14 +20,17 @@ mod certificates;
 mod claims;
 mod config;
 mod context;
+mod forks;
 mod members;
 mod metadata;
 mod metrics;
 mod nodes;
 mod overrides;
+mod points;
 mod pools;
 mod pruning;
 mod release;
+mod requests;
 mod resources;
 mod reverts;
 mod rounds;
@@ -173,7 +177,9 @@ async fn run(api: Client, options: &Run) -> anyhow::Result<()> {
         nodes::run(cx).boxed_local(),
         pools::run(cx).boxed_local(),
         volumes::run(cx).boxed_local(),
+        points::run(cx).boxed_local(),
         reverts::run(cx).boxed_local(),
+        forks::run(cx).boxed_local(),
     ];
     futures::future::join_all(controllers).await;
     Ok(())

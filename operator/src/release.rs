@@ -15,11 +15,13 @@ use serde_json::{Value, json};
 use crate::context::{Context, annotation};
 use crate::reverts::job_has;
 
-pub const CRDS: [&str; 4] = [
+pub const CRDS: [&str; 6] = [
     include_str!("../../charts/ashlar/crds/storagenodes.yaml"),
     include_str!("../../charts/ashlar/crds/storagepools.yaml"),
     include_str!("../../charts/ashlar/crds/storagevolumes.yaml"),
     include_str!("../../charts/ashlar/crds/volumereverts.yaml"),
+    include_str!("../../charts/ashlar/crds/volumeforks.yaml"),
+    include_str!("../../charts/ashlar/crds/restorepoints.yaml"),
 ];
 /// Raise it in a CRD with every change. Releases share the CRDs, and the newest one's win.
 const REVISION: &str = "ashlar.io/revision";

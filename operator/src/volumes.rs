@@ -48,13 +48,13 @@ pub fn volume_id(cx: &Context, volume: &PersistentVolume) -> Option<VolumeId> {
         .filter(|_| csi.driver == cx.config.driver_name)
 }
 
-fn bound_claim<'a>(persistent: &'a Persistent, id: &[u8]) -> Option<&'a ObjectReference> {
+pub fn bound_claim<'a>(persistent: &'a Persistent, id: &[u8]) -> Option<&'a ObjectReference> {
     let volume = persistent.get(id)?;
     let is_bound = volume.status.as_ref()?.phase.as_deref() == Some("Bound");
     claim_reference(volume).filter(|_| is_bound)
 }
 
-fn claim_text(claim: &ObjectReference) -> Option<String> {
+pub fn claim_text(claim: &ObjectReference) -> Option<String> {
     Some(format!(
         "{}/{}",
         claim.namespace.as_ref()?,
@@ -111,7 +111,7 @@ async fn publish(
         .map(|disk| (disk.disk_id.as_slice(), disk))
         .collect();
     let (persistent, mut errors) = (persistent_volumes(cx), Errors::default());
-    let users = by_claim(pods);
+    let (users, namespaces) = (by_claim(pods), cx.namespaces_by_name());
     for volume in volumes {
         let id = VolumeId::from_slice(&volume.volume_id)
             .unwrap_or_default()
@@ -127,9 +127,11 @@ async fn publish(
         );
         let claim = bound_claim(&persistent, &volume.volume_id);
         let user = claim.and_then(|claim| users.get(&claim_text(claim)?)?.values().next());
-        if let Some(claim) = claim.and_then(|claim| claims.get(&claim.uid)) {
+        let namespace = claim.and_then(|claim| namespaces.get(claim.namespace.as_ref()?));
+        let object = claim.and_then(|claim| claims.get(&claim.uid));
+        if let Some((claim, namespace)) = object.zip(namespace) {
             let bound = &persistent[&volume.volume_id];
-            let recorded = claims::record(cx, volume, bound, claim, user.copied());
+            let recorded = claims::record(cx, volume, bound, claim, namespace, user.copied());
             errors.note(name, recorded.await.map_err(Into::into));
         } else if let Some(unbound) = persistent.get(&volume.volume_id) {
             let recorded = claims::record_kept(cx, volume, unbound);

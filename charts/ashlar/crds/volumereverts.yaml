@@ -4,7 +4,7 @@ kind: CustomResourceDefinition
 metadata:
   name: volumereverts.ashlar.io
   annotations:
-    ashlar.io/revision: "2"
+    ashlar.io/revision: "3"
 spec:
   group: ashlar.io
   scope: Namespaced
@@ -16,6 +16,7 @@ spec:
       subresources: { status: {} }
       additionalPrinterColumns:
         - { name: Claim, type: string, jsonPath: '.spec.claimName' }
+        - { name: Point, type: string, jsonPath: '.status.point.time' }
         - { name: Phase, type: string, jsonPath: '.status.phase' }
         - { name: Message, type: string, jsonPath: '.status.message' }
         - { name: Age, type: date, jsonPath: '.metadata.creationTimestamp' }
@@ -29,8 +30,8 @@ spec:
               type: object
               required: [claimName]
               x-kubernetes-validations:
-                - rule: has(self.volumeSnapshotName) != has(self.backupId)
-                  message: set either volumeSnapshotName or backupId
+                - rule: "[has(self.point), has(self.time), has(self.volumeSnapshotName), has(self.backupId)].exists_one(set, set)"
+                  message: set one of point, time, volumeSnapshotName and backupId
                 - rule: self == oldSelf
                   message: a request cannot change; create another
               properties:
@@ -39,6 +40,15 @@ spec:
                   type: string
                   pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
                   maxLength: 253
+                point:
+                  description: The id of one of the claim's RestorePoints.
+                  type: string
+                  pattern: ^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$
+                  maxLength: 36
+                time:
+                  description: Use the claim's newest restore point at or before this time, such as 2027-01-31T14:00:00+01:00.
+                  type: string
+                  format: date-time
                 volumeSnapshotName:
                   description: A VolumeSnapshot of that claim, or one that is a backup.
                   type: string
@@ -57,6 +67,18 @@ spec:
               properties:
                 phase: { type: string, enum: [Pending, Running, Succeeded, Failed] }
                 message: { type: string }
+                point:
+                  description: The chosen restore point.
+                  type: object
+                  properties:
+                    id: { type: string }
+                    type: { type: string, enum: [Snapshot, Backup] }
+                    time: { type: string, format: date-time }
+                    size: { type: string }
+                    schedule: { type: string }
+                    earlierVolume:
+                      description: The backup is of a volume that the claim no longer has.
+                      type: boolean
                 conditions:
                   type: array
                   x-kubernetes-list-type: map

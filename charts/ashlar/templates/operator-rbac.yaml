@@ -15,10 +15,14 @@ rules:
   - apiGroups: [""]
     resources: [pods, persistentvolumeclaims]
     verbs: [get, list, watch]
-  # A claim's history of VolumeReverts.
+  # A claim's history of VolumeReverts, and the claims of VolumeForks.
   - apiGroups: [""]
     resources: [persistentvolumeclaims]
-    verbs: [patch]
+    verbs: [create, patch]
+  # A namespace's uid says which restore points it owns.
+  - apiGroups: [""]
+    resources: [namespaces]
+    verbs: [get, list, watch]
   # The volumes of metadata members.
   - apiGroups: [""]
     resources: [persistentvolumes]
@@ -33,15 +37,24 @@ rules:
     resources: [volumesnapshots, volumesnapshotcontents]
     verbs: [get]
   - apiGroups: [ashlar.io]
-    resources: [volumereverts]
+    resources: [volumereverts, volumeforks]
     verbs: [get, list, watch, patch]
   - apiGroups: [ashlar.io]
-    resources: [volumereverts/status]
+    resources: [volumereverts/status, volumeforks/status]
     verbs: [patch]
+  - apiGroups: [ashlar.io]
+    resources: [restorepoints]
+    verbs: [get, list, watch, create, patch, delete]
   # Helm installs CRDs, but never upgrades them.
   - apiGroups: [apiextensions.k8s.io]
     resources: [customresourcedefinitions]
-    resourceNames: [storagenodes.ashlar.io, storagepools.ashlar.io, storagevolumes.ashlar.io, volumereverts.ashlar.io]
+    resourceNames:
+      - restorepoints.ashlar.io
+      - storagenodes.ashlar.io
+      - storagepools.ashlar.io
+      - storagevolumes.ashlar.io
+      - volumeforks.ashlar.io
+      - volumereverts.ashlar.io
     verbs: [get, create, patch]
   {{- if $perNode }}
   - apiGroups: [certificates.k8s.io]
@@ -126,7 +139,7 @@ subjects:
     namespace: {{ $.Release.Namespace }}
 {{- end }}
 ---
-# Whoever may edit a namespace's claims may revert them.
+# Whoever may edit a namespace's claims may revert and fork them.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -136,8 +149,21 @@ metadata:
     rbac.authorization.k8s.io/aggregate-to-edit: "true"
 rules:
   - apiGroups: [ashlar.io]
-    resources: [volumereverts]
+    resources: [volumereverts, volumeforks]
     verbs: [get, list, watch, create, patch, delete]
+---
+# The roles edit and admin include view.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $name }}-restore-points
+  labels:
+    {{- include "ashlar.labels" . | nindent 4 }}
+    rbac.authorization.k8s.io/aggregate-to-view: "true"
+rules:
+  - apiGroups: [ashlar.io]
+    resources: [restorepoints, volumereverts, volumeforks]
+    verbs: [get, list, watch]
 {{- if $perNode }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -25,10 +25,13 @@ rules:
   - apiGroups: [""]
     resources: [events]
     verbs: [list, watch, create, update, patch]
-  # For the driver itself: restored claims and stale publications.
+  # For the driver itself: restored and forked claims, and stale publications.
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create, patch]
+  - apiGroups: [ashlar.io]
+    resources: [volumeforks]
+    verbs: [get]
   - apiGroups: [storage.k8s.io]
     resources: [storageclasses, csinodes, volumeattachments, volumeattributesclasses]
     verbs: [get, list, watch]

@@ -16,13 +16,14 @@ use sha2::{Digest as _, Sha256};
 use tonic::Status;
 
 use super::backups::submit;
+use super::fork::{self, Point};
 use crate::clients::metadata::Metadata;
 use crate::error::{Error, Result};
 use crate::kubernetes::{Kubernetes, When as _};
 use crate::params::restore::Policy;
 use crate::params::validate::{Access, Capability, Mode};
 
-/// The claim of a volume that may start from a backup.
+/// The claim of a volume that may start from a backup or a restore point.
 pub(super) struct Claim<'a> {
     kubernetes: &'a Kubernetes,
     object: PersistentVolumeClaim,
@@ -53,6 +54,11 @@ impl<'a> Claim<'a> {
         let class = class.and_then(|class| class.ok_or(ashlar_kube::ApiError::Missing));
         let class = class.map_err(|e| e.when(format!("read StorageClass {name}")))?;
         Ok(class.metadata.annotations.unwrap_or_default())
+    }
+
+    /// The restore point of the VolumeFork that has created the claim, if one has.
+    pub async fn fork_point(&self) -> Result<Option<Point>> {
+        fork::point(self.kubernetes, &self.object).await
     }
 
     /// Sends an event that says whether the volume was restored or started empty.

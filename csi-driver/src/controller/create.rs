@@ -10,6 +10,7 @@ use ashlar_platform::os::random::request_id;
 use ashlar_platform::telemetry;
 use ashlar_proto::backup_request::SOURCE_LABEL;
 use ashlar_proto::ids::SnapshotId;
+use ashlar_proto::labels::CLAIM_NAME;
 use ashlar_proto::placement::Placement;
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::unstable::affinity::PINNED_NODE;
@@ -18,6 +19,7 @@ use tonic::{Code, Status};
 
 use super::backups::Backup;
 use super::claims::Claim;
+use super::fork::Point;
 use super::source::Source;
 use super::{ControllerService, claims, csi_volume, snapshot_common};
 use crate::clients::metadata::Metadata;
@@ -51,6 +53,8 @@ struct Wish {
     backup: Option<Backup>,
     /// How to find `backup`, if the request names no source and the class opts in.
     policy: Option<Policy>,
+    /// Its claim is gone, and with it the record of a fork's source.
+    has_lost_claim: bool,
 }
 
 impl Wish {
@@ -123,7 +127,20 @@ impl Wish {
             source: Source::parse(content.filter(|_| backup.is_none()))?,
             backup,
             policy: Policy::parse(&request.parameters)?.filter(|_| content.is_none()),
+            has_lost_claim: false,
         })
+    }
+
+    /// Takes a source that the request does not name.
+    fn start_from(&mut self, point: Point) {
+        self.policy = None;
+        match point {
+            Point::Snapshot(id) => self.source = Some(Source::Snapshot(id)),
+            Point::Backup(id) => {
+                self.backup = Some(Backup(id));
+                self.parameters.origin.extend([Backup(id).label()]);
+            }
+        }
     }
 
     /// Selects the claim's latest backup. A volume that exists keeps its source (P5).
@@ -234,6 +251,13 @@ impl Wish {
             let nodes = metadata.nodes().await?;
             let names = nodes.iter().map(|node| node.name.as_str());
             self.near = Some(topology::node_name(value, names).to_owned());
+        }
+        // external-provisioner deletes the volume of a deleted claim only after a success.
+        if self.has_lost_claim
+            && let Some(volume) = metadata.volume_named(&self.name).await?
+            && let Some(point) = Point::of(&volume)
+        {
+            self.start_from(point);
         }
         if let Some(policy) = self.policy.take() {
             Box::pin(self.select_backup(metadata, &policy)).await?;
@@ -423,7 +447,7 @@ impl Wish {
         labels.extend(placement.label());
         let pin = self.near.clone().filter(|_| attributes.is_pinned());
         labels.extend(pin.map(|node| (PINNED_NODE.to_owned(), node)));
-        if labels.contains_key(ashlar_proto::labels::CLAIM_NAME) {
+        if labels.contains_key(CLAIM_NAME) {
             labels.extend(claims::labels(&self.capabilities));
         }
         labels.extend(attributes.weight().map(Weight::label));
@@ -565,11 +589,21 @@ impl ControllerService {
         if self.shares.is_none() && wish.parameters.share_server.is_some() {
             return Err(rwx::controller::not_offered());
         }
-        let may_restore = wish.policy.is_some() || wish.backup.is_some();
-        let claim = match self.kubernetes.as_ref().filter(|_| may_restore) {
+        let has_source = request.volume_content_source.is_some();
+        let names_claim = request.parameters.contains_key(CLAIM_NAME);
+        let kubernetes = (self.kubernetes.as_ref())
+            .filter(|_| names_claim && (!has_source || wish.backup.is_some()));
+        let claim = match kubernetes {
             Some(kubernetes) => Claim::read(kubernetes, &request.parameters).await?,
             None => None,
         };
+        wish.has_lost_claim = kubernetes.is_some() && claim.is_none() && !has_source;
+        if let Some(claim) = claim.as_ref().filter(|_| !has_source)
+            && let Some(point) = claim.fork_point().await?
+        {
+            wish.start_from(point);
+        }
+        let claim = claim.filter(|_| wish.policy.is_some() || wish.backup.is_some());
         if let (Some(policy), Some(claim)) = (&mut wish.policy, &claim) {
             policy.extend(&claim.class_annotations().await?)?;
         }
@@ -583,7 +617,7 @@ impl ControllerService {
             claim.announce_source(&volume);
         }
         let mut volume = csi_volume(&volume);
-        // A backup that the class selected is no source that the caller knows.
+        // What the class or a VolumeFork selected is no source that the caller knows.
         if request.volume_content_source.is_none() {
             volume.content_source = None;
         }

@@ -8,6 +8,7 @@ mod capacity;
 mod claims;
 mod create;
 mod expand;
+mod fork;
 pub mod group;
 mod health;
 mod publish;

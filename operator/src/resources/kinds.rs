@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Custom, Observed, Spec};
 
-#[derive(Serialize, Deserialize, Clone, Default, Debug)]
+#[derive(Serialize, Deserialize, Clone, Default, PartialEq, Debug)]
 #[serde(rename_all = "camelCase", default)]
 pub struct StoredCondition {
     #[serde(rename = "type")]
@@ -154,38 +154,4 @@ pub struct ReplicaStatus {
     pub node: String,
     pub path: String,
     pub state: String,
-}
-
-pub type VolumeRevert = Custom<RevertSpec>;
-
-impl Spec for RevertSpec {
-    const KIND: &str = "VolumeRevert";
-    const PLURAL: &str = "volumereverts";
-    type Scope = NamespaceResourceScope;
-    type Status = RevertStatus;
-}
-
-#[derive(Serialize, Deserialize, Clone, Default, Debug)]
-#[serde(rename_all = "camelCase")]
-pub struct RevertSpec {
-    pub claim_name: String,
-    pub volume_snapshot_name: Option<String>,
-    pub backup_id: Option<String>,
-    pub no_undo: Option<bool>,
-}
-
-#[derive(Serialize, Deserialize, Clone, Default, Debug)]
-#[serde(rename_all = "camelCase", default)]
-pub struct RevertStatus {
-    pub phase: Option<RevertPhase>,
-    pub message: Option<String>,
-    pub conditions: Vec<StoredCondition>,
-}
-
-#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
-pub enum RevertPhase {
-    Pending,
-    Running,
-    Succeeded,
-    Failed,
 }

@@ -1,8 +1,9 @@
 //! The custom resources that the operator reads.
 //!
-//! kube's `CustomResource` derive requires a spec in every object, and three of the CRDs do not.
+//! kube's `CustomResource` derive requires a spec in every object, and most of the CRDs do not.
 
 mod kinds;
+mod requests;
 mod snapshots;
 #[cfg(test)]
 mod tests;
@@ -15,6 +16,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 pub use self::kinds::*;
+pub use self::requests::*;
 pub use self::snapshots::{VolumeSnapshot, VolumeSnapshotContent};
 
 pub const API_VERSION: &str = "ashlar.io/v1alpha1";

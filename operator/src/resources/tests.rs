@@ -48,7 +48,9 @@ fn every_crd_has_exactly_the_fields_of_its_type() {
         check::<NodeSpec>,
         check::<PoolSpec>,
         check::<VolumeSpec>,
+        check::<PointsSpec>,
         check::<RevertSpec>,
+        check::<ForkSpec>,
     ];
     checks.iter().for_each(|check| check());
 }

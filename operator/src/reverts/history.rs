@@ -5,40 +5,18 @@
 
 use ashlar_kube::Object;
 use ashlar_kube::objects::{name_of, uid_of};
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::ResourceExt as _;
 use serde_json::{Value, json};
 
 use crate::context::{Context, annotation, stable_hash};
-use crate::members::survey::claim_reference;
+use crate::requests::Target;
 use crate::resources::VolumeRevert;
 
 /// Entries `KEY=UID`, separated by commas, oldest first.
 const HISTORY: &str = "ashlar.io/reverts";
 const ENTRIES_MAX: usize = 256;
 
-/// A request's claim, and the volume that is bound to it.
-pub struct Target {
-    claim: Option<PersistentVolumeClaim>,
-    pub volume: Option<PersistentVolume>,
-}
-
 impl Target {
-    pub async fn read(cx: &Context, request: &VolumeRevert) -> anyhow::Result<Self> {
-        let namespace = request.namespace().unwrap_or_default();
-        let claims = cx.api.within::<PersistentVolumeClaim>(&namespace);
-        let claim = claims.get(&request.spec.claim_name).await?;
-        let is_bound = |volume: &PersistentVolume| {
-            let holder = claim_reference(volume).and_then(|c| c.uid.as_deref());
-            holder.is_some() && holder == claim.as_ref().map(uid_of)
-        };
-        let volume = match cx.volumes.objects().iter().find(|v| is_bound(v)) {
-            Some(cached) => cx.api.all().get(name_of(&**cached)).await?.filter(is_bound),
-            None => None,
-        };
-        Ok(Self { claim, volume })
-    }
-
     /// Whether another request of the same name and source has started or ended.
     pub fn has_had(&self, request: &VolumeRevert) -> bool {
         let key = key(request);
@@ -66,8 +44,17 @@ impl Target {
 
 fn key(request: &VolumeRevert) -> String {
     let spec = &request.spec;
-    let source = spec.volume_snapshot_name.as_deref();
-    let source = source.or(spec.backup_id.as_deref()).unwrap_or_default();
+    let sources = [
+        &spec.volume_snapshot_name,
+        &spec.backup_id,
+        &spec.point,
+        &spec.time,
+    ];
+    let source = sources
+        .into_iter()
+        .flatten()
+        .next()
+        .map_or("", String::as_str);
     stable_hash(&format!("{}/{source}", name_of(request)))
 }
 
@@ -94,6 +81,7 @@ fn addition(object: &impl Object, request: &VolumeRevert) -> Option<Value> {
 #[cfg(test)]
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use k8s_openapi::api::core::v1::PersistentVolumeClaim;
     use serde_json::from_value;
 
     use super::*;

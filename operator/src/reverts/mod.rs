@@ -1,7 +1,7 @@
 //! VolumeReverts: a Job reverts a claim to its snapshot, or restores a backup into it.
 //!
 //! Invariants:
-//! - A request reaches only the claims, snapshots and backups of its own namespace.
+//! - A request reaches only the claims, snapshots and backups that its namespace owns.
 //! - It runs at most once, and only soon after its creation. A forgotten one cannot overwrite a
 //!   claim when its pod stops weeks later.
 //! - It carries its own uid before it runs. A copy from a backup has another uid, and never runs.
@@ -14,8 +14,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use ashlar_kube::objects::{name_of, uid_of};
 use ashlar_kube::{ApiError, Cache, delete_uid};
-use ashlar_platform::os::random::request_id;
-use ashlar_proto::ids::{SnapshotId, VolumeId};
+use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::metadata as pb;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Pod;
@@ -23,24 +22,21 @@ use kube::ResourceExt as _;
 use kube::api::PropagationPolicy;
 use serde_json::json;
 
-use self::history::Target;
 use crate::FAST;
 use crate::context::{COMPONENT, Context, age_seconds, annotation, label};
+use crate::points::choice::{self, Impossible, Wanted};
+use crate::requests::{Phase, Target, WAIT_SECONDS_MAX, get_volume, is_restored_by_velero};
 use crate::resources::{
-    RevertPhase, RevertStatus, VolumeRevert, VolumeSnapshot, VolumeSnapshotContent,
+    PointStatus, PointType, RequestPhase, VolumeRevert, VolumeSnapshot, VolumeSnapshotContent,
 };
 use crate::rounds::{Errors, repeat};
-use crate::status::{self, Condition};
+use crate::status;
 use crate::volumes::volume_id;
 
-/// The time for which a request waits for its claim to become unused.
-const WAIT_SECONDS_MAX: i64 = 600;
 /// On a Job: the volume that it overwrites.
 const VOLUME: &str = "ashlar.io/volume";
 /// On a request: its uid when an operator first saw it.
 const FIRST_UID: &str = "ashlar.io/request-uid";
-/// Velero's label on restored objects. It also shows copies that were saved without [`FIRST_UID`].
-const RESTORED_BY_VELERO: &str = "velero.io/restore-name";
 const COPY: &str = "it is a restored copy of an earlier request, so the claim is unchanged; to \
                     overwrite the claim, create a request with another name and no labels or annotations";
 /// On a finished request: its uid, once it is in its claim's history.
@@ -49,14 +45,6 @@ const REPEAT: &str = "the claim has already had a request of this name and sourc
                       unchanged; to overwrite it again, create a request with another name";
 /// In a snapshot handle of the CSI driver.
 const BACKUP_PREFIX: &str = "backup-";
-
-/// A phase, and why.
-enum Phase {
-    Pending(String),
-    Running,
-    Succeeded,
-    Failed(String),
-}
 
 pub fn job_has(job: &Job, condition: &str) -> bool {
     let mut conditions = job
@@ -108,10 +96,12 @@ fn is_marked(request: &VolumeRevert) -> bool {
 }
 
 fn is_finished(request: &VolumeRevert) -> bool {
-    matches!(
-        request.status().phase,
-        Some(RevertPhase::Succeeded | RevertPhase::Failed)
-    )
+    request.status().is_finished()
+}
+
+async fn target(cx: &Context, request: &VolumeRevert) -> anyhow::Result<Target> {
+    let namespace = request.namespace().unwrap_or_default();
+    Target::read(cx, &namespace, &request.spec.claim_name).await
 }
 
 /// Also records the requests that never started, and those that an earlier release ran.
@@ -119,7 +109,7 @@ async fn mark(cx: &Context, request: &VolumeRevert) -> anyhow::Result<()> {
     let key = if !is_marked(request) {
         FIRST_UID
     } else if is_finished(request) && annotation(request, RECORDED_UID) != Some(uid_of(request)) {
-        Target::read(cx, request).await?.record(cx, request).await?;
+        target(cx, request).await?.record(cx, request).await?;
         RECORDED_UID
     } else {
         return Ok(());
@@ -132,8 +122,8 @@ async fn mark(cx: &Context, request: &VolumeRevert) -> anyhow::Result<()> {
 }
 
 fn is_copy(request: &VolumeRevert) -> bool {
-    annotation(request, FIRST_UID) != Some(uid_of(request))
-        || label(request, RESTORED_BY_VELERO).is_some()
+    // The label also shows copies that were saved without the annotation.
+    annotation(request, FIRST_UID) != Some(uid_of(request)) || is_restored_by_velero(request)
 }
 
 fn job_selector(cx: &Context) -> String {
@@ -149,14 +139,14 @@ async fn advance(cx: &Context, cached: &VolumeRevert) -> anyhow::Result<()> {
     else {
         return Ok(());
     };
-    let target = Target::read(cx, &request).await?;
+    let target = target(cx, &request).await?;
     let volume = target
         .volume
         .as_ref()
         .and_then(|volume| volume_id(cx, volume));
     // Another release of Ashlar may serve it.
     let is_foreign = target.volume.is_some() && volume.is_none();
-    let before = request.status();
+    let mut new = request.status().into_owned();
     let is_late = age_seconds(&request) > WAIT_SECONDS_MAX;
     let phase = match (
         cx.api.own::<Job>().get(&job_name(cx, &request)).await?,
@@ -166,41 +156,17 @@ async fn advance(cx: &Context, cached: &VolumeRevert) -> anyhow::Result<()> {
         _ if is_copy(&request) => Phase::Failed(COPY.into()),
         _ if target.has_had(&request) => Phase::Failed(REPEAT.into()),
         _ if is_foreign && !(is_late && request.status.is_none()) => return Ok(()),
-        _ if before.phase == Some(RevertPhase::Running) => {
+        _ if new.phase == Some(RequestPhase::Running) => {
             Phase::Failed("its Job was deleted".into())
         }
-        _ if is_late => {
-            let cause = before
-                .message
-                .as_deref()
-                .unwrap_or("no operator served its claim");
-            Phase::Failed(format!(
-                "it could not start within {WAIT_SECONDS_MAX} s: {cause}"
-            ))
-        }
+        _ if is_late => Phase::late(&new),
         (None, None) => Phase::Pending("the claim does not exist or is not bound".into()),
         (None, Some(volume)) => {
-            let started = start(cx, &request, &target, volume).await;
-            started.unwrap_or_else(|error| Phase::Pending(format!("{error:#}")))
+            let started = Box::pin(start(cx, &request, &target, volume, &mut new.point)).await;
+            started.unwrap_or_else(|error| Phase::of_error(&error))
         }
     };
-    let (phase, reason, message) = match phase {
-        Phase::Pending(why) => (RevertPhase::Pending, "Pending", why),
-        Phase::Running => (RevertPhase::Running, "Running", String::new()),
-        Phase::Succeeded => (RevertPhase::Succeeded, "Succeeded", String::new()),
-        Phase::Failed(why) => (RevertPhase::Failed, "Failed", why),
-    };
-    let condition = Condition::new(
-        "Complete",
-        phase == RevertPhase::Succeeded,
-        reason,
-        &message,
-    );
-    let new = RevertStatus {
-        phase: Some(phase),
-        message: Some(message),
-        conditions: status::conditions(&before.conditions, &[condition]),
-    };
+    new.enter(phase);
     status::write(&requests, &request, &new).await.map(drop)
 }
 
@@ -209,7 +175,7 @@ async fn outcome(cx: &Context, job: &Job) -> anyhow::Result<Phase> {
         return Ok(if has_ended(job) {
             Phase::Succeeded
         } else {
-            Phase::Running
+            Phase::Running(String::new())
         });
     }
     let selector = format!("batch.kubernetes.io/job-name={}", name_of(job));
@@ -237,24 +203,22 @@ async fn start(
     request: &VolumeRevert,
     target: &Target,
     id: VolumeId,
+    point: &mut Option<PointStatus>,
 ) -> anyhow::Result<Phase> {
-    let mut arguments = match arguments(cx, request, id).await? {
-        Ok(arguments) => arguments,
-        Err(phase) => return Ok(phase),
+    let volume = get_volume(cx, id).await?;
+    let (type_, source) = match (&request.spec.volume_snapshot_name, &*point) {
+        (Some(name), _) => source_of_snapshot(cx, request, name).await?,
+        (None, Some(point)) => (point.type_, point.id.clone()),
+        // The choice is stored before anything runs, so that it cannot change while pods stop.
+        (None, None) => {
+            *point = Some(choose(cx, request, target, &volume).await?);
+            return Ok(Phase::Pending("the restore point is chosen".into()));
+        }
     };
+    let mut arguments = arguments(cx, id, type_, &source)?;
     if request.spec.no_undo == Some(true) {
         arguments.push("--no-undo".into());
     }
-    let lookup = pb::GetVolumeRequest {
-        name: String::new(),
-        volume_id: id.to_vec(),
-    };
-    let volume = cx
-        .metadata
-        .call("find the volume", lookup, async |mut c, q| {
-            c.get_volume(q).await
-        })
-        .await?;
     if let Some(user) = volume.publications.first() {
         return Ok(Phase::Pending(format!(
             "the claim is in use on node {}; stop its pods",
@@ -293,82 +257,58 @@ async fn start(
         .await
         .context("cannot record the request on its claim")?;
     match jobs.create(&job).await {
-        Ok(_) | Err(ApiError::Exists) => Ok(Phase::Running),
+        Ok(_) | Err(ApiError::Exists) => Ok(Phase::Running(String::new())),
         Err(error) => Err(error.into()),
     }
 }
 
-/// The arguments of `ashlar`, or the phase of a request that cannot start.
-async fn arguments(
+async fn choose(
     cx: &Context,
     request: &VolumeRevert,
+    target: &Target,
+    volume: &pb::Volume,
+) -> anyhow::Result<PointStatus> {
+    let spec = &request.spec;
+    let wanted = match &spec.backup_id {
+        Some(id) => Wanted::Backup(choice::parse_id(id)?),
+        None => Wanted::parse(request, spec.point.as_deref(), spec.time.as_deref())?,
+    };
+    let volume = Some(volume).zip(target.volume.as_ref());
+    let chosen = choice::choose(cx, request, &spec.claim_name, volume, wanted).await?;
+    Ok(chosen.status)
+}
+
+/// The snapshot or the backup that a VolumeSnapshot stands for.
+async fn source_of_snapshot(
+    cx: &Context,
+    request: &VolumeRevert,
+    name: &str,
+) -> anyhow::Result<(PointType, String)> {
+    let handle = snapshot_handle(cx, &request.namespace().unwrap_or_default(), name).await?;
+    let Some(backup) = handle.strip_prefix(BACKUP_PREFIX) else {
+        return Ok((PointType::Snapshot, choice::parse_id(&handle)?.to_string()));
+    };
+    let search = choice::search(cx, request)?;
+    let found = search.find(choice::parse_id(backup)?).await?;
+    let absent = Impossible("the default repository has no such backup".into());
+    Ok((PointType::Backup, found.ok_or(absent)?.point.id.to_string()))
+}
+
+/// The arguments of `ashlar`.
+fn arguments(
+    cx: &Context,
     volume: VolumeId,
-) -> anyhow::Result<Result<Vec<String>, Phase>> {
-    let (namespace, spec) = (request.namespace().unwrap_or_default(), &request.spec);
-    let handle = match &spec.volume_snapshot_name {
-        Some(name) => snapshot_handle(cx, &namespace, name).await?,
-        None => format!(
-            "{BACKUP_PREFIX}{}",
-            spec.backup_id.as_deref().unwrap_or_default()
-        ),
-    };
-    let backup = handle.strip_prefix(BACKUP_PREFIX);
-    let Ok(source) = backup.unwrap_or(&handle).parse::<SnapshotId>() else {
-        return Ok(Err(Phase::Failed(
-            "the source is not a snapshot or backup of Ashlar".into(),
-        )));
-    };
-    let words = |words: &[&str]| {
-        words
-            .iter()
-            .map(|word| (*word).to_owned())
-            .collect::<Vec<_>>()
-    };
-    if backup.is_none() {
-        return Ok(Ok(words(&[
-            "snapshot",
-            "revert",
-            &volume.to_string(),
-            &source.to_string(),
-            "--yes",
-        ])));
+    type_: PointType,
+    source: &str,
+) -> Result<Vec<String>, Impossible> {
+    let volume = &volume.to_string();
+    if type_ == PointType::Snapshot {
+        let command = ["snapshot", "revert", volume, source, "--yes"];
+        return Ok(command.map(str::to_owned).to_vec());
     }
-    let Some(options) = &cx.config.restore_arguments else {
-        return Ok(Err(Phase::Failed(
-            "the chart value backups.repository is not set".into(),
-        )));
-    };
-    let Some(found) = find_backup(cx, source).await? else {
-        return Ok(Err(Phase::Pending(
-            "waiting for a backup worker to find the backup".into(),
-        )));
-    };
-    let is_permitted = |info: &&pb::BackupInfo| {
-        spec.volume_snapshot_name.is_some()
-            || info.volume_id == volume.0
-            || info
-                .claim
-                .split_once('/')
-                .is_some_and(|(owner, _)| owner == namespace)
-    };
-    let id = found
-        .iter()
-        .rfind(is_permitted)
-        .and_then(|info| SnapshotId::from_slice(&info.backup_id));
-    let Some(id) = id else {
-        return Ok(Err(Phase::Failed(
-            "the default repository has no such backup of this namespace".into(),
-        )));
-    };
-    let command = words(&[
-        "backup",
-        "restore",
-        &id.to_string(),
-        "--into",
-        &volume.to_string(),
-        "--yes",
-    ]);
-    Ok(Ok([command, options.clone()].concat()))
+    let command = ["backup", "restore", source, "--into", volume, "--yes"];
+    let options = choice::restore_arguments(cx)?;
+    Ok([&command.map(str::to_owned), options].concat())
 }
 
 /// The CSI handle of a VolumeSnapshot that is ready, and bound in both directions.
@@ -385,27 +325,4 @@ async fn snapshot_handle(cx: &Context, namespace: &str, name: &str) -> anyhow::R
     let content = content.filter(|content| content.spec.volume_snapshot_ref.uid == snapshot.uid());
     let handle = content.and_then(|content| content.status?.snapshot_handle);
     handle.with_context(not_ready)
-}
-
-/// `None` until a worker has looked.
-async fn find_backup(cx: &Context, id: SnapshotId) -> anyhow::Result<Option<Vec<pb::BackupInfo>>> {
-    let find = pb::BackupRequest {
-        action: pb::BackupAction::Find.into(),
-        id: id.to_vec(),
-        ..Default::default()
-    };
-    let request = pb::RequestBackupRequest {
-        request_id: request_id(),
-        request: Some(find),
-    };
-    let response = cx
-        .metadata
-        .call("find the backup", request, async |mut c, q| {
-            c.request_backup(q).await
-        });
-    match response.await?.result {
-        None => Ok(None),
-        Some(result) if result.outcome() == pb::BackupRunOutcome::Done => Ok(Some(result.backups)),
-        Some(result) => anyhow::bail!("cannot find the backup: {}", result.message),
-    }
 }

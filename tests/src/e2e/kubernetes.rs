@@ -76,9 +76,8 @@ fn path(collection: &str) -> String {
         "customresourcedefinitions" => ("apis/apiextensions.k8s.io/v1", false),
         "volumesnapshots" => ("apis/snapshot.storage.k8s.io/v1", true),
         "volumesnapshotcontents" => ("apis/snapshot.storage.k8s.io/v1", false),
-        "storagenodes" | "storagepools" | "storagevolumes" | "volumereverts" => {
-            ("apis/ashlar.io/v1alpha1", true)
-        }
+        "storagenodes" | "storagepools" | "storagevolumes" | "volumereverts" | "volumeforks"
+        | "restorepoints" => ("apis/ashlar.io/v1alpha1", true),
         _ => ("api/v1", true),
     };
     match is_namespaced {

@@ -6,6 +6,8 @@ mod cluster_restore;
 mod controller;
 pub mod node;
 mod pod_failover;
+mod restore_points;
 mod sanity;
 mod scale;
+mod site;
 mod snapshots;

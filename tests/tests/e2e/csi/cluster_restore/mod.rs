@@ -2,7 +2,6 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 mod releases;
-mod site;
 
 use std::fs;
 use std::path::Path;
@@ -13,7 +12,7 @@ use ashlar_tests::e2e::{Helper, Kubernetes, have, wait_until};
 use serde_json::{Value, json};
 use tonic::Code;
 
-use self::site::{LIMIT, Site, text};
+use super::site::{LIMIT, Site, text};
 
 const SIZE: usize = 32 << 20;
 /// The name, class, volume mode and access mode of each claim.

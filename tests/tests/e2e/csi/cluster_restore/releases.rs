@@ -8,7 +8,7 @@ use ashlar_tests::e2e::csi::{Driver, create};
 use ashlar_tests::e2e::{Cluster, ClusterSpec, Export, Helper, NbdClient, binary, wait_until};
 use tokio::runtime::Runtime;
 
-use super::site::{LIMIT, text};
+use crate::csi::site::{LIMIT, text};
 
 #[test]
 fn the_previous_release_shares_backups_and_never_makes_a_claim_empty() {

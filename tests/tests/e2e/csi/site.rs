@@ -1,5 +1,6 @@
 //! An Ashlar cluster with a Kubernetes control plane. The test plays external-provisioner, the
 //! snapshot controller, and the kubelet's part of `kubectl exec`.
+#![expect(clippy::unwrap_used, reason = "tests")]
 
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt as _;
@@ -41,6 +42,10 @@ pub fn text(value: &Value) -> &str {
 
 impl Site {
     pub fn start(repository: &Path) -> Self {
+        Self::with_controllers(repository, &["pvc-protection"])
+    }
+
+    pub fn with_controllers(repository: &Path, controllers: &[&str]) -> Self {
         let cluster = Cluster::up(ClusterSpec {
             members: 1,
             daemons: 1,
@@ -49,8 +54,12 @@ impl Site {
         });
         cluster.wait_feature_level();
         cluster.ok(&["pool", "create", "default", "--replicas", "1"]);
-        let mut api = Kubernetes::start(&cluster.scratch("kubernetes"), "snapshots.enabled=true");
-        api.start_controllers_with(&["pvc-protection"]);
+        let values = format!(
+            "snapshots.enabled=true,backups.enabled=true,backups.repository=file://{}",
+            repository.display()
+        );
+        let mut api = Kubernetes::start(&cluster.scratch("kubernetes"), &values);
+        api.start_controllers_with(controllers);
         let pod = json!({ "metadata": {}, "spec": { "containers": [{ "name": "share-server" }] } });
         fs::write(cluster.scratch("pod.json"), pod.to_string()).unwrap();
         let mut arguments = api.arguments();
@@ -74,7 +83,9 @@ impl Site {
 
     /// Starts the operator, without its care for nodes, pools and certificates.
     pub fn operator(&self) -> Helper {
-        (self.api).install(&["priorityclasses", "operator-rbac", "operator"]);
+        if self.api.get("configmaps", "ashlar-operator").is_none() {
+            (self.api).install(&["priorityclasses", "operator-rbac", "operator"]);
+        }
         let map = self.api.get("configmaps", "ashlar-operator").unwrap();
         let mut config: Value = text(&map["data"]["config.json"]).parse().unwrap();
         for key in ["guardPod", "pool", "hostDisk", "nodeCertificates", "trust"] {
@@ -208,7 +219,7 @@ impl Site {
         });
     }
 
-    fn request(&self, metadata: &Value, spec: &Value) -> rpc::CreateVolumeRequest {
+    pub fn request(&self, metadata: &Value, spec: &Value) -> rpc::CreateVolumeRequest {
         let (name, namespace) = (text(&metadata["name"]), text(&metadata["namespace"]));
         let class = (self.api).get("storageclasses", text(&spec["storageClassName"]));
         let class = class.unwrap();

@@ -1,0 +1,87 @@
+# The operator installs and upgrades this CRD. Raise the revision with every change.
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: volumeforks.ashlar.io
+  annotations:
+    ashlar.io/revision: "1"
+spec:
+  group: ashlar.io
+  scope: Namespaced
+  names: { kind: VolumeFork, plural: volumeforks, singular: volumefork, categories: [ashlar] }
+  versions:
+    - name: v1alpha1
+      served: true
+      storage: true
+      subresources: { status: {} }
+      additionalPrinterColumns:
+        - { name: Claim, type: string, jsonPath: '.spec.claimName' }
+        - { name: Point, type: string, jsonPath: '.status.point.time' }
+        - { name: Phase, type: string, jsonPath: '.status.phase' }
+        - { name: Message, type: string, jsonPath: '.status.message' }
+        - { name: Age, type: date, jsonPath: '.metadata.creationTimestamp' }
+      schema:
+        openAPIV3Schema:
+          description: A request for a new claim, named like the request, with the data of a restore point. It runs once.
+          type: object
+          required: [spec]
+          properties:
+            spec:
+              type: object
+              required: [claimName]
+              x-kubernetes-validations:
+                - rule: has(self.point) != has(self.time)
+                  message: set either point or time
+                - rule: self == oldSelf
+                  message: a request cannot change; create another
+              properties:
+                claimName:
+                  description: The claim in this namespace to copy. It may have been deleted, if it has backups.
+                  type: string
+                  pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                  maxLength: 253
+                point:
+                  description: The id of one of the claim's RestorePoints.
+                  type: string
+                  pattern: ^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$
+                  maxLength: 36
+                time:
+                  description: Use the claim's newest restore point at or before this time, such as 2027-01-31T14:00:00+01:00.
+                  type: string
+                  format: date-time
+                storageClassName:
+                  description: The class of the new claim. The default is that of the source.
+                  type: string
+                  pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                  maxLength: 253
+            status:
+              type: object
+              properties:
+                phase: { type: string, enum: [Pending, Running, Succeeded, Failed] }
+                message: { type: string }
+                point:
+                  description: The chosen restore point.
+                  type: object
+                  properties:
+                    id: { type: string }
+                    type: { type: string, enum: [Snapshot, Backup] }
+                    time: { type: string, format: date-time }
+                    size: { type: string }
+                    schedule: { type: string }
+                    earlierVolume:
+                      description: The backup is of a volume that the claim no longer has.
+                      type: boolean
+                newClaimUid: { type: string }
+                conditions:
+                  type: array
+                  x-kubernetes-list-type: map
+                  x-kubernetes-list-map-keys: [type]
+                  items:
+                    type: object
+                    required: [type, status]
+                    properties:
+                      type: { type: string }
+                      status: { type: string, enum: ["True", "False", Unknown] }
+                      reason: { type: string }
+                      message: { type: string }
+                      lastTransitionTime: { type: string, format: date-time }

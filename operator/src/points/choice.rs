@@ -1,0 +1,191 @@
+//! The point that a VolumeRevert or a VolumeFork names (docs/internals/operator.md, RP4).
+//!
+//! Invariant: a choice rests on fresh reads of the namespace, the volume and the repository, and
+//! never on a RestorePoints object.
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use ashlar_kube::Object;
+use ashlar_kube::objects::uid_of;
+use ashlar_proto::ids::SnapshotId;
+use ashlar_proto::rpc::metadata as pb;
+use k8s_openapi::api::core::v1::{Namespace, PersistentVolume};
+use k8s_openapi::jiff::Timestamp;
+use kube::ResourceExt as _;
+
+use super::fetch::{self, Search};
+use super::owner::{INHERIT, Viewer};
+use super::point::{Backup, Point, Shape};
+use crate::context::Context;
+use crate::resources::{PointStatus, PointType};
+
+/// Other requests wait this long for one whose backup worker is slow.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// A time may be this much later than its request, because the user's clock may be ahead.
+const CLOCK_SKEW_SECONDS: i64 = 60;
+
+/// Why a request can never succeed. Any other error may pass.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Impossible(pub String);
+
+#[derive(Clone, Copy, Debug)]
+pub enum Wanted {
+    /// One of the claim's points.
+    Point(SnapshotId),
+    /// Its newest point at or before this second.
+    Time(i64),
+    /// A backup of any claim of the namespace.
+    Backup(SnapshotId),
+}
+
+impl Wanted {
+    /// Parses the fields `point` and `time` of a request.
+    pub fn parse(
+        request: &impl Object,
+        point: Option<&str>,
+        time: Option<&str>,
+    ) -> Result<Self, Impossible> {
+        let Some(text) = time else {
+            return parse_id(point.unwrap_or_default()).map(Self::Point);
+        };
+        let time = text.parse::<Timestamp>().map_err(|_| {
+            Impossible(format!(
+                "the time {text} is invalid; write it like 2027-01-31T14:00:00+01:00"
+            ))
+        })?;
+        let created = request.creation_timestamp().map_or(time, |at| at.0);
+        if time.as_second() > created.as_second() + CLOCK_SKEW_SECONDS {
+            return Err(Impossible(format!(
+                "the time {time} is after the request was created, at {created}; check its zone"
+            )));
+        }
+        Ok(Self::Time(time.as_second()))
+    }
+
+    fn admits(self, point: &Point) -> bool {
+        match self {
+            Self::Point(id) | Self::Backup(id) => point.id == id,
+            Self::Time(second) => point.second() <= second,
+        }
+    }
+}
+
+pub fn parse_id(text: &str) -> Result<SnapshotId, Impossible> {
+    let invalid = |_| Impossible("the source is not a snapshot or backup of Ashlar".into());
+    text.parse().map_err(invalid)
+}
+
+pub struct Chosen {
+    pub status: PointStatus,
+    pub size_bytes: u64,
+    pub shape: Shape,
+}
+
+/// The options of `ashlar backup restore` for the default repository.
+pub fn restore_arguments(cx: &Context) -> Result<&[String], Impossible> {
+    let options = cx.config.restore_arguments.as_deref();
+    options.ok_or_else(|| Impossible("the chart value backups.repository is not set".into()))
+}
+
+/// The search of a request. It has no result that is older than the request.
+pub fn search<'a>(cx: &'a Context, request: &impl Object) -> anyhow::Result<Search<'a>> {
+    restore_arguments(cx)?;
+    Ok(Search {
+        cx,
+        id: uid_of(request).parse().ok().context("it has no uid")?,
+        patience: PATIENCE,
+    })
+}
+
+/// Chooses among the points of `claim` in the request's namespace. `volume` is the claim's.
+pub async fn choose(
+    cx: &Context,
+    request: &impl Object,
+    claim: &str,
+    volume: Option<(&pb::Volume, &PersistentVolume)>,
+    wanted: Wanted,
+) -> anyhow::Result<Chosen> {
+    let name = request.namespace().unwrap_or_default();
+    let namespace = cx.api.all::<Namespace>().get(&name).await?;
+    let namespace = &namespace.context("the namespace does not exist")?;
+    let viewer = Viewer { namespace, volume };
+    if let Wanted::Backup(id) = wanted {
+        let backup = any_backup(&search(cx, request)?, &viewer, id).await?;
+        return Ok(chosen(&viewer, &backup.point, Some(&backup)));
+    }
+    let mut snapshots = match volume {
+        Some((volume, _)) => fetch::snapshots(cx, &volume.volume_id).await?,
+        None => Vec::new(),
+    };
+    let is_backed_up = snapshots.iter().any(|s| s.is_for_backup);
+    snapshots.retain(|s| !s.is_for_backup && viewer.owns_snapshot(s) && wanted.admits(&s.point));
+    let snapshot = snapshots.iter().max_by_key(|s| (s.point.time, s.number));
+    // A claim that has only snapshots does not depend on the repository.
+    let is_by_time = matches!(wanted, Wanted::Time(_));
+    let needs_backups = snapshot.is_none() || (is_by_time && is_backed_up);
+    let mut backups = Vec::new();
+    if needs_backups && cx.config.restore_arguments.is_some() {
+        let search = search(cx, request)?;
+        let history = search.history(&format!("{name}/{claim}")).await?;
+        anyhow::ensure!(
+            !(is_by_time && history.is_incomplete),
+            "the repository has an unreadable backup, which may be the closest one; name a point"
+        );
+        backups = history.backups;
+    }
+    backups.retain(|b| viewer.owns_backup(b) && wanted.admits(&b.point));
+    // Within a second a snapshot wins, since it needs no download.
+    let backups = backups.iter().map(|b| (&b.point, Some(b)));
+    let best = (backups.chain(snapshot.map(|s| (&s.point, None))))
+        .max_by_key(|(p, _)| (p.second(), p.type_ == PointType::Snapshot, p.time));
+    let (point, backup) = best.ok_or_else(|| {
+        let which = match is_by_time {
+            true => "no restore point at or before that time",
+            false => "no such restore point",
+        };
+        Impossible(format!(
+            "the claim has {which}; see `kubectl describe restorepoints {claim}`"
+        ))
+    })?;
+    Ok(chosen(&viewer, point, backup))
+}
+
+async fn any_backup(
+    search: &Search<'_>,
+    viewer: &Viewer<'_>,
+    id: SnapshotId,
+) -> anyhow::Result<Backup> {
+    let absent = || {
+        Impossible(format!(
+            "the default repository has no such backup of this namespace; for one of an earlier \
+             namespace or cluster, an administrator annotates the Namespace with {INHERIT}=true"
+        ))
+    };
+    let found = search.find(id).await?.ok_or_else(absent)?;
+    if viewer.owns_backup(&found) {
+        return Ok(found);
+    }
+    let prefix = format!("{}/", viewer.namespace.name_any());
+    anyhow::ensure!(found.claim.starts_with(&prefix), absent());
+    let mut all = search.history(&found.claim).await?.backups.into_iter();
+    let owned = all.find(|b| b.point.id == found.point.id && viewer.owns_backup(b));
+    Ok(owned.ok_or_else(absent)?)
+}
+
+fn chosen(viewer: &Viewer<'_>, point: &Point, backup: Option<&Backup>) -> Chosen {
+    let is_earlier = backup.is_some_and(|b| !viewer.is_bound_to(b.volume));
+    // The claim's class may have been replaced since a backup.
+    let current = viewer.volume.filter(|_| !is_earlier);
+    let shape = match (current, backup) {
+        (Some((volume, _)), _) => Shape::new(&volume.labels),
+        (None, Some(backup)) => backup.shape.clone(),
+        (None, None) => Shape::default(),
+    };
+    Chosen {
+        status: point.status(is_earlier),
+        size_bytes: point.size_bytes,
+        shape,
+    }
+}
