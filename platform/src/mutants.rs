@@ -119,21 +119,21 @@ planted_bugs! {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Mutant {
-    /// P1: a sweep takes batches that are not durable.
+    /// SW1: a sweep takes batches that are not durable.
     SweepsVolatile,
-    /// P2: it copies into a page that a redirect replaces.
+    /// SW2: it copies into a page that a redirect replaces.
     SweepsRedirected,
-    /// P3: it marks a block that was overwritten during the step.
+    /// SW3: it marks a block that was overwritten during the step.
     MarksSuccessor,
-    /// P4: a step moves the tail.
+    /// SW4: a step moves the tail.
     SettleMovesTail,
-    /// P5: a pass skips blocks that are only copied.
+    /// SW5: a pass skips blocks that are only copied.
     SkipsCopied,
-    /// P6: a newer record keeps the marks.
+    /// SW6: a newer record keeps the marks.
     OverwriteKeepsMarks,
-    /// P7: a block that was not copied is marked.
+    /// SW7: a block that was not copied is marked.
     MarksUnverified,
-    /// P7: a run overwrites a sector block that could not be read.
+    /// SW7: a run overwrites a sector block that could not be read.
     WritesUnreadGap,
     /// Q9: a write-out counts as a sync.
     WriteOutSyncs,

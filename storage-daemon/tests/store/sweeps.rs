@@ -1,4 +1,4 @@
-//! Sweeps (docs/internals/store.md, P1 to P8), on disks that are forced to run them.
+//! Sweeps (docs/internals/store.md, SW1 to SW8), on disks that are forced to run them.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use std::time::Duration;

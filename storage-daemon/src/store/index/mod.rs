@@ -149,7 +149,7 @@ struct Whole {
     checksums: [u32; BLOCKS_PER_PAGE as usize],
 }
 
-/// Bitmaps of the overlay entries of a page that a sweep has written back (P6).
+/// Bitmaps of the overlay entries of a page that a sweep has written back (SW6).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Marks {
     /// The data page has their data.

@@ -69,9 +69,9 @@ use sweep::Sweep;
 enum Kind {
     /// Writes back the oldest batches, and frees them.
     Free,
-    /// Writes the data of plain blocks (P3). `Commit` follows `Write`.
+    /// Writes the data of plain blocks (SW3). `Commit` follows `Write`.
     Copy,
-    /// Writes their sectors (P4).
+    /// Writes their sectors (SW4).
     Settle,
 }
 

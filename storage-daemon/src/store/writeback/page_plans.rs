@@ -53,7 +53,7 @@ pub(crate) struct PagePlan {
     pub(crate) allocated: Option<u32>,
     /// The new pack slots that it gets instead.
     pub(crate) slots: Fragments,
-    /// It needs no I/O (P5).
+    /// It needs no I/O (SW5).
     pub(crate) is_settled: bool,
 }
 

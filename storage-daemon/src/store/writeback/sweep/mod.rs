@@ -1,4 +1,4 @@
-//! Sweeps (docs/internals/store.md, P1 to P8): which step is next, and how far the sweep is.
+//! Sweeps (docs/internals/store.md, SW1 to SW8): which step is next, and how far the sweep is.
 //!
 //! Invariant: only the marks in the index say what is written back. The state here affects speed
 //! alone, so passes and replica drops may run between any two steps.

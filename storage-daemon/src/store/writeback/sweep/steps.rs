@@ -1,4 +1,4 @@
-//! The work of a sweep's steps on single pages (docs/internals/store.md, P2 to P7).
+//! The work of a sweep's steps on single pages (docs/internals/store.md, SW2 to SW7).
 //!
 //! Invariant: a step changes only blocks that a durable WAL record hides.
 
