@@ -22,6 +22,7 @@ mod outage;
 mod pod_failover;
 mod policies;
 mod resources;
+mod restore_points;
 mod rollout_gate;
 mod rwx_failover;
 mod shutdown;
@@ -68,6 +69,7 @@ pub enum Scenario {
     DrainAll,
     MoveClaim,
     CloudnativePg,
+    RestorePoints,
     Gitops,
     DefaultInstall,
     ContainerNodes,
@@ -104,7 +106,7 @@ impl Scenario {
             | Self::ControlPlaneOutage
             | Self::DefaultNodes
             | Self::DrainAll => Setup::DefaultPool,
-            Self::MoveClaim | Self::CloudnativePg => Setup::ContainerPool,
+            Self::MoveClaim | Self::CloudnativePg | Self::RestorePoints => Setup::ContainerPool,
             Self::Gitops
             | Self::DefaultInstall
             | Self::ContainerNodes
@@ -130,6 +132,7 @@ impl Scenario {
             Self::Snapshots => snapshots::run(release),
             Self::MoveClaim => move_claim::run(release),
             Self::CloudnativePg => cloudnative_pg::run(release),
+            Self::RestorePoints => restore_points::run(release),
             Self::Gitops => gitops::run(release),
             Self::Backups => backups::run(release),
             Self::Dashboard => dashboard::run(release),
