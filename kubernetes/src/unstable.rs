@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 
 use crate::objects::is_deleting;
 
-/// On a claim that waits for the VolumeFork of the same name. The value is that name.
+/// On a claim that waits for the VolumeFork of the same name. The value is its uid.
 pub const FORK_ANNOTATION: &str = "ashlar.io/fork";
 
 /// Taints with which autoscalers cordon a node.

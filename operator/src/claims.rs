@@ -11,12 +11,12 @@ use ashlar_proto::ids::VolumeId;
 use ashlar_proto::labels::{self, CLAIM_ANNOTATION_PREFIX, CLAIM_LABEL_PREFIX};
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::unstable::affinity::{PINNED_NODE, UNPINNED};
-use ashlar_proto::unstable::claims::KEPT_ANNOTATION;
+use ashlar_proto::unstable::claims::{KEPT_ANNOTATION, OWNER_LABEL};
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim, Pod};
 use kube::ResourceExt as _;
 
 use crate::context::{Context, annotation};
-use crate::points::owner::{self, Owner};
+use crate::points::owner::Owner;
 use crate::{metadata, sets};
 
 /// A volume has at most 64 labels. The copies of a claim's metadata leave the rest to users.
@@ -69,7 +69,7 @@ pub async fn record(
     let is_unpinned = volume.labels.contains_key(PINNED_NODE) && spec.node_affinity.is_none();
     let owner = Owner::of(volume, persistent, namespace);
     let fields = [
-        (owner::LABEL, Some(owner.to_string())),
+        (OWNER_LABEL, Some(owner.to_string())),
         (labels::BOUND_CLAIM, Some(name)),
         (labels::CLAIM_REQUEST, smaller_request(claim, volume)),
         (labels::BOUND_VOLUME, Some(id.to_string())),

@@ -12,6 +12,7 @@ use ashlar_proto::rpc::mirror::mirror_link_server::{MirrorLink, MirrorLinkServer
 use ashlar_proto::rpc::mirror::{
     Batch, DescribeRequest, DescribeResponse, Entry, ListRequest, ListResponse, ReadRequest,
 };
+use ashlar_proto::unstable::claims::OWNER_LABEL;
 use futures::Stream;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
@@ -112,11 +113,12 @@ impl MirrorLink for Service {
         let mut volumes = Vec::new();
         if request.volumes {
             for member in &mirror.volumes {
-                let volume = self
+                let mut volume = self
                     .cluster
                     .volume(&member.volume_id)
                     .await
                     .map_err(status)?;
+                volume.labels.remove(OWNER_LABEL);
                 volumes.push(pb::StandbyVolume {
                     volume_id: volume.volume_id,
                     name: volume.name,

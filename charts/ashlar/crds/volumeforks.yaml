@@ -72,6 +72,9 @@ spec:
                       description: The backup is of a volume that the claim no longer has.
                       type: boolean
                 newClaimUid: { type: string }
+                waitsForPod:
+                  description: The new claim gets its volume when its first pod is scheduled.
+                  type: boolean
                 conditions:
                   type: array
                   x-kubernetes-list-type: map

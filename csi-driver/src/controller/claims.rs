@@ -56,6 +56,12 @@ impl<'a> Claim<'a> {
         Ok(class.metadata.annotations.unwrap_or_default())
     }
 
+    /// Whether external-provisioner derives this name from the claim, and not from a predecessor.
+    pub fn is_for(&self, csi_name: &str) -> bool {
+        let uid = self.object.metadata.uid.as_deref();
+        uid.is_some_and(|uid| csi_name.ends_with(uid))
+    }
+
     /// The restore point of the VolumeFork that has created the claim, if one has.
     pub async fn fork_point(&self) -> Result<Option<Point>> {
         fork::point(self.kubernetes, &self.object).await

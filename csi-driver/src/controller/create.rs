@@ -53,7 +53,9 @@ struct Wish {
     backup: Option<Backup>,
     /// How to find `backup`, if the request names no source and the class opts in.
     policy: Option<Policy>,
-    /// Its claim is gone, and with it the record of a fork's source.
+    /// What its claim's VolumeFork has chosen.
+    fork: Option<Point>,
+    /// Its claim may be gone, and with it the record of a fork's source.
     has_lost_claim: bool,
 }
 
@@ -127,6 +129,7 @@ impl Wish {
             source: Source::parse(content.filter(|_| backup.is_none()))?,
             backup,
             policy: Policy::parse(&request.parameters)?.filter(|_| content.is_none()),
+            fork: None,
             has_lost_claim: false,
         })
     }
@@ -257,6 +260,9 @@ impl Wish {
             && let Some(volume) = metadata.volume_named(&self.name).await?
             && let Some(point) = Point::of(&volume)
         {
+            self.fork = Some(point);
+        }
+        if let Some(point) = self.fork {
             self.start_from(point);
         }
         if let Some(policy) = self.policy.take() {
@@ -597,13 +603,13 @@ impl ControllerService {
             Some(kubernetes) => Claim::read(kubernetes, &request.parameters).await?,
             None => None,
         };
-        wish.has_lost_claim = kubernetes.is_some() && claim.is_none() && !has_source;
-        if let Some(claim) = claim.as_ref().filter(|_| !has_source)
-            && let Some(point) = claim.fork_point().await?
-        {
-            wish.start_from(point);
+        let is_own = claim.as_ref().is_some_and(|c| c.is_for(&wish.csi_name));
+        wish.has_lost_claim = kubernetes.is_some() && !is_own && !has_source;
+        if let Some(claim) = claim.as_ref().filter(|_| !has_source) {
+            wish.fork = claim.fork_point().await?;
         }
-        let claim = claim.filter(|_| wish.policy.is_some() || wish.backup.is_some());
+        let may_restore = wish.policy.is_some() || wish.backup.is_some();
+        let claim = claim.filter(|_| may_restore && wish.fork.is_none());
         if let (Some(policy), Some(claim)) = (&mut wish.policy, &claim) {
             policy.extend(&claim.class_annotations().await?)?;
         }

@@ -1,11 +1,11 @@
 //! The point that a VolumeRevert or a VolumeFork names (docs/internals/operator.md, RP4).
 //!
-//! Invariant: a choice rests on fresh reads of the namespace, the volume and the repository, and
-//! never on a RestorePoints object.
+//! Invariant: a choice rests on fresh reads of the namespace, the volume and the repository.
+//! A RestorePoints object grants nothing.
 
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail};
 use ashlar_kube::Object;
 use ashlar_kube::objects::uid_of;
 use ashlar_proto::ids::SnapshotId;
@@ -18,7 +18,7 @@ use super::fetch::{self, Search};
 use super::owner::{INHERIT, Viewer};
 use super::point::{Backup, Point, Shape};
 use crate::context::Context;
-use crate::resources::{PointStatus, PointType};
+use crate::resources::{PointStatus, PointType, RestorePoints};
 
 /// Other requests wait this long for one whose backup worker is slow.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -119,37 +119,83 @@ pub async fn choose(
         Some((volume, _)) => fetch::snapshots(cx, &volume.volume_id).await?,
         None => Vec::new(),
     };
+    snapshots.retain(|s| viewer.owns_snapshot(s));
     let is_backed_up = snapshots.iter().any(|s| s.is_for_backup);
-    snapshots.retain(|s| !s.is_for_backup && viewer.owns_snapshot(s) && wanted.admits(&s.point));
-    let snapshot = snapshots.iter().max_by_key(|s| (s.point.time, s.number));
+    let usable = snapshots.iter().filter(|s| !s.is_for_backup);
+    let mut points: Vec<_> = usable.map(|s| &s.point).collect();
     // A claim that has only snapshots does not depend on the repository.
     let is_by_time = matches!(wanted, Wanted::Time(_));
-    let needs_backups = snapshot.is_none() || (is_by_time && is_backed_up);
+    let needs_backups = !points.iter().any(|point| wanted.admits(point))
+        || (is_by_time && (is_backed_up || lists_backups(cx, &name, claim).await?));
     let mut backups = Vec::new();
     if needs_backups && cx.config.restore_arguments.is_some() {
-        let search = search(cx, request)?;
-        let history = search.history(&format!("{name}/{claim}")).await?;
-        anyhow::ensure!(
-            !(is_by_time && history.is_incomplete),
-            "the repository has an unreadable backup, which may be the closest one; name a point"
-        );
-        backups = history.backups;
-    }
-    backups.retain(|b| viewer.owns_backup(b) && wanted.admits(&b.point));
-    // Within a second a snapshot wins, since it needs no download.
-    let backups = backups.iter().map(|b| (&b.point, Some(b)));
-    let best = (backups.chain(snapshot.map(|s| (&s.point, None))))
-        .max_by_key(|(p, _)| (p.second(), p.type_ == PointType::Snapshot, p.time));
-    let (point, backup) = best.ok_or_else(|| {
-        let which = match is_by_time {
-            true => "no restore point at or before that time",
-            false => "no such restore point",
+        let history = search(cx, request)?
+            .history(&format!("{name}/{claim}"))
+            .await;
+        backups = match history {
+            Ok(history) if !(is_by_time && history.is_incomplete) => history.backups,
+            Ok(_) => bail!("a corrupt backup may be the closest point; name a point instead"),
+            Err(error) => bail!("{error:#}; a snapshot named by its id needs no repository"),
         };
+    }
+    backups.retain(|b| viewer.owns_backup(b));
+    points.extend(backups.iter().map(|b| &b.point));
+    let now = request
+        .creation_timestamp()
+        .map_or(i64::MAX, |at| at.0.as_second());
+    let point = select(&points, wanted, now).map_err(|why| {
         Impossible(format!(
-            "the claim has {which}; see `kubectl describe restorepoints {claim}`"
+            "{why}; see `kubectl describe restorepoints {claim}`"
         ))
     })?;
+    let backup = backups.iter().find(|b| b.point.id == point.id);
     Ok(chosen(&viewer, point, backup))
+}
+
+/// Whether a chosen point is still there.
+pub async fn exists(
+    cx: &Context,
+    request: &impl Object,
+    point: &PointStatus,
+) -> anyhow::Result<bool> {
+    let id = parse_id(&point.id)?;
+    if point.type_ == PointType::Snapshot {
+        return fetch::has_snapshot(cx, id).await;
+    }
+    let search = search(cx, request)?;
+    if search.find(id).await?.is_some() {
+        return Ok(true);
+    }
+    // Unlike that, this fails if the repository is missing.
+    search.history("-/-").await.map(|_| false)
+}
+
+fn select<'a>(points: &[&'a Point], wanted: Wanted, now: i64) -> Result<&'a Point, &'static str> {
+    // Within a second a snapshot wins, since it needs no download.
+    let rank = |p: &&Point| (p.second(), p.type_ == PointType::Snapshot, p.time, p.number);
+    let best = points
+        .iter()
+        .copied()
+        .filter(|p| wanted.admits(p))
+        .max_by_key(rank);
+    let Wanted::Time(second) = wanted else {
+        return best.ok_or("the claim has no such restore point");
+    };
+    let best = best.ok_or("the claim has no restore point at or before that time")?;
+    // A time in the future shows whose clock was wrong.
+    let is_after = |p: &Point| (second + 1..=now + CLOCK_SKEW_SECONDS).contains(&p.second());
+    let precedes =
+        |p: &Point| p.volume == best.volume && p.number.is_some() && p.number < best.number;
+    match points.iter().any(|p| precedes(p) && is_after(p)) {
+        true => Err("a clock was wrong around that time, so name a point instead"),
+        false => Ok(best),
+    }
+}
+
+/// A backup outlives its snapshot if someone deletes that.
+async fn lists_backups(cx: &Context, namespace: &str, claim: &str) -> anyhow::Result<bool> {
+    let list = cx.api.within::<RestorePoints>(namespace).get(claim).await?;
+    Ok(list.is_some_and(|list| list.status().backups > 0))
 }
 
 async fn any_backup(
@@ -175,7 +221,7 @@ async fn any_backup(
 }
 
 fn chosen(viewer: &Viewer<'_>, point: &Point, backup: Option<&Backup>) -> Chosen {
-    let is_earlier = backup.is_some_and(|b| !viewer.is_bound_to(b.volume));
+    let is_earlier = backup.is_some_and(|b| !viewer.is_bound_to(b.point.volume));
     // The claim's class may have been replaced since a backup.
     let current = viewer.volume.filter(|_| !is_earlier);
     let shape = match (current, backup) {
@@ -187,5 +233,40 @@ fn chosen(viewer: &Viewer<'_>, point: &Point, backup: Option<&Backup>) -> Chosen
         status: point.status(is_earlier),
         size_bytes: point.size_bytes,
         shape,
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use ashlar_proto::ids::VolumeId;
+
+    use super::*;
+
+    /// The number of the point for a time, among points that have these times in the order taken.
+    fn at(second: i64, times: &[i64]) -> Result<u32, &'static str> {
+        let point = |(time, number): (&i64, u32)| Point {
+            id: SnapshotId::generate(),
+            type_: [PointType::Snapshot, PointType::Backup][number as usize % 2],
+            volume: VolumeId([1; 16]),
+            number: Some(number),
+            time: Timestamp::from_millisecond(time * 1000 + 500).unwrap(),
+            size_bytes: 0,
+            schedule: None,
+        };
+        let points = Vec::from_iter(times.iter().zip(0..).map(point));
+        let chosen = select(&Vec::from_iter(&points), Wanted::Time(second), 100);
+        chosen.map(|point| point.number.unwrap())
+    }
+
+    #[test]
+    fn a_time_never_selects_a_point_that_may_be_later() {
+        assert!(at(9, &[10, 20, 30]).unwrap_err().contains("at or before"));
+        assert_eq!(at(20, &[10, 20, 30]), Ok(1));
+        assert_eq!(at(29, &[10, 20, 30]), Ok(1));
+        // The last one was taken after second 20, by a slow clock.
+        assert!(at(17, &[10, 20, 15]).unwrap_err().contains("clock"));
+        assert_eq!(at(12, &[10, 20, 15]), Ok(0));
+        assert_eq!(at(25, &[10, 9999, 20]), Ok(2));
     }
 }

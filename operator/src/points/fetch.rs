@@ -34,6 +34,20 @@ pub async fn snapshots(cx: &Context, volume_id: &[u8]) -> anyhow::Result<Vec<Sna
     }
 }
 
+pub async fn has_snapshot(cx: &Context, id: SnapshotId) -> anyhow::Result<bool> {
+    let request = pb::GetSnapshotRequest {
+        name: String::new(),
+        snapshot_id: id.to_vec(),
+    };
+    let found = (cx.metadata).call("find the snapshot", request, async |mut c, q| {
+        c.get_snapshot(q).await
+    });
+    match found.await {
+        Err(refused) if refused.status.code() == tonic::Code::NotFound => Ok(false),
+        found => Ok(found?.state() == pb::SnapshotState::Ready),
+    }
+}
+
 /// A search of the default repository by a backup worker (J9).
 pub struct Search<'a> {
     pub cx: &'a Context,

@@ -120,7 +120,7 @@ fn list(
     let backups = match &listing.backups {
         Some(all) => {
             let owned = (all.get(claim).into_iter().flatten()).filter(|b| viewer.owns_backup(b));
-            points.extend(owned.map(|b| b.point.status(!viewer.is_bound_to(b.volume))));
+            points.extend(owned.map(|b| b.point.status(!viewer.is_bound_to(b.point.volume))));
             points.len() - snapshots
         }
         None => {

@@ -9,14 +9,13 @@ use ashlar_kube::objects::{name_of, uid_of};
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::labels::{BOUND_VOLUME, CLAIM_NAMESPACE};
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::claims::OWNER_LABEL;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume};
 use kube::ResourceExt as _;
 
 use super::point::{Backup, Labels, Snapshot};
 use crate::context::annotation;
 
-/// On a volume: its [`Owner`].
-pub const LABEL: &str = "ashlar.io/claim-owner";
 /// With the value `true`, on a Namespace: it also owns the points of its predecessors.
 pub const INHERIT: &str = "ashlar.io/inherit-restore-points";
 
@@ -32,7 +31,7 @@ impl Owner {
     /// What the labels of a volume, or of its backup, record. A copy's inherited label does not count.
     pub fn recorded(volume_id: &[u8], labels: &Labels) -> Option<Self> {
         let own: VolumeId = labels.get(BOUND_VOLUME)?.parse().ok()?;
-        let (uid, after) = labels.get(LABEL)?.split_once('/')?;
+        let (uid, after) = labels.get(OWNER_LABEL)?.split_once('/')?;
         let owner = Self {
             namespace_uid: uid.to_owned(),
             after: after.parse().ok()?,
@@ -88,14 +87,15 @@ impl Viewer<'_> {
 
     /// For a snapshot of the claim's volume (RP2).
     pub fn owns_snapshot(&self, snapshot: &Snapshot) -> bool {
-        self.after().is_some_and(|after| snapshot.number > after)
+        self.after()
+            .is_some_and(|after| snapshot.point.number > Some(after))
     }
 
     /// RP3.
     pub fn owns_backup(&self, backup: &Backup) -> bool {
         let namespace = backup.claim.split_once('/').map(|(namespace, _)| namespace);
         let has_name = namespace == Some(name_of(self.namespace));
-        let is_all_ours = self.is_bound_to(backup.volume) && self.after() == Some(0);
+        let is_all_ours = self.is_bound_to(backup.point.volume) && self.after() == Some(0);
         if is_all_ours || (has_name && self.inherits()) {
             return true;
         }
@@ -131,7 +131,7 @@ mod tests {
             (CLAIM_NAMESPACE.to_owned(), "shop".to_owned()),
             (BOUND_VOLUME.to_owned(), own.to_string()),
         ]);
-        labels.extend(owner.map(|owner| (LABEL.to_owned(), owner.to_owned())));
+        labels.extend(owner.map(|owner| (OWNER_LABEL.to_owned(), owner.to_owned())));
         labels
     }
 

@@ -10,6 +10,7 @@ use ashlar_proto::labels;
 use ashlar_proto::placement::Placement;
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::unstable::affinity::PINNED_NODE;
+use ashlar_proto::unstable::backup_order;
 use k8s_openapi::jiff::Timestamp;
 
 use super::owner::Owner;
@@ -19,12 +20,16 @@ pub type Labels = HashMap<String, String>;
 
 /// On a snapshot that a mirror transfers.
 const MIRROR_LABEL: &str = "ashlar.io/mirror";
+const ENCRYPTION_LABEL: &str = "csi.ashlar.io/encryption";
 const SCHEDULE_LABEL: &str = "ashlar.io/schedule";
 
 #[derive(Clone, Debug)]
 pub struct Point {
     pub id: SnapshotId,
     pub type_: PointType,
+    pub volume: VolumeId,
+    /// Of its snapshot. It orders the points of a volume whatever the clocks say.
+    pub number: Option<u32>,
     pub time: Timestamp,
     pub size_bytes: u64,
     pub schedule: Option<String>,
@@ -55,7 +60,6 @@ fn time(unix_ms: u64) -> Option<Timestamp> {
 
 pub struct Snapshot {
     pub point: Point,
-    pub number: u32,
     /// A backup was or is being made from it. The next backup deletes it.
     pub is_for_backup: bool,
 }
@@ -71,11 +75,12 @@ impl Snapshot {
             point: Point {
                 id: SnapshotId::from_slice(&snapshot.snapshot_id)?,
                 type_: PointType::Snapshot,
+                volume: VolumeId::from_slice(&snapshot.volume_id)?,
+                number: Some(snapshot.number),
                 time: time(snapshot.created_unix_ms)?,
                 size_bytes: snapshot.size_bytes,
                 schedule: snapshot.labels.get(SCHEDULE_LABEL).cloned(),
             },
-            number: snapshot.number,
             is_for_backup: has(BACKUP_SNAPSHOT_LABEL),
         })
     }
@@ -85,7 +90,6 @@ pub struct Backup {
     pub point: Point,
     /// `NAMESPACE/NAME`.
     pub claim: String,
-    pub volume: VolumeId,
     /// `None` if the operator had not recorded it.
     pub namespace_uid: Option<String>,
     pub is_of_this_cluster: bool,
@@ -96,16 +100,21 @@ impl Backup {
     pub fn new(info: &pb::BackupInfo, own_cluster: &[u8]) -> Option<Self> {
         let schedule = Some(&info.schedule).filter(|name| !name.is_empty() && *name != MARKER);
         let owner = Owner::recorded(&info.volume_id, &info.labels);
+        let order = backup_order::Point {
+            snapshot: info.snapshot_id.clone().try_into().unwrap_or_default(),
+            ..Default::default()
+        };
         Some(Self {
             point: Point {
                 id: SnapshotId::from_slice(&info.backup_id)?,
                 type_: PointType::Backup,
+                volume: VolumeId::from_slice(&info.volume_id)?,
+                number: order.with_labels(|name| info.labels.get(name)).number,
                 time: time(info.snapshot_unix_ms)?,
                 size_bytes: info.size_bytes,
                 schedule: schedule.cloned(),
             },
             claim: info.claim.clone(),
-            volume: VolumeId::from_slice(&info.volume_id)?,
             namespace_uid: owner.map(|owner| owner.namespace_uid),
             is_of_this_cluster: info.cluster_id == own_cluster,
             shape: Shape::new(&info.labels),
@@ -123,6 +132,7 @@ pub struct Shape {
     pub volume_mode: Option<String>,
     /// Whether its replicas depend on its pod's node.
     pub is_placed: bool,
+    pub is_encrypted: bool,
 }
 
 impl Shape {
@@ -134,6 +144,7 @@ impl Shape {
             access_modes: label(labels::CLAIM_ACCESS_MODES),
             volume_mode: label(labels::CLAIM_VOLUME_MODE),
             is_placed: volume.contains_key(PINNED_NODE) || volume.contains_key(Placement::LABEL),
+            is_encrypted: volume.contains_key(ENCRYPTION_LABEL),
         }
     }
 }

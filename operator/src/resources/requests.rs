@@ -116,4 +116,6 @@ pub struct ForkStatus {
     pub request: RequestStatus,
     /// The new claim. The CSI driver gives the point to no other.
     pub new_claim_uid: Option<String>,
+    /// Whether its volume depends on the node of its first pod.
+    pub waits_for_pod: Option<bool>,
 }

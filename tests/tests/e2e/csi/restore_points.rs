@@ -252,6 +252,7 @@ fn a_user_gets_back_the_data_of_the_namespace_and_no_other() {
     world.a_restart_writes_nothing();
     a_claim_is_forked_and_reverted(&world, &points);
     bad_requests_change_nothing(&world, &points);
+    a_stalled_fork_is_retried_or_fails(&world, &volume);
     a_deleted_claim_is_forked(&world, &points);
     a_namesake_inherits_only_by_permission(&world, &points, &volume);
 }
@@ -295,10 +296,20 @@ fn all_points_are_listed(world: &World, volume: &str) -> Points {
 
 fn a_claim_is_forked_and_reverted(world: &World, points: &Points) {
     assert_eq!(world.fork("shop/first", &by("point", &points.old)), 1);
-    assert_eq!(world.fork("shop/second", &by("time", &points.backup)), 2);
+    assert_eq!(world.fork("shop/second", &by("point", &points.backup)), 2);
     assert_eq!(world.stamp("shop/db"), 4);
+    // A backup counts without its local snapshot.
+    let cluster = &world.site.cluster;
+    for snapshot in cluster.json(&["snapshot", "list"]).as_array().unwrap() {
+        if snapshot["labels"]
+            .get("ashlar.io/backup-repository")
+            .is_some()
+        {
+            cluster.ok(&["snapshot", "delete", text(&snapshot["id"]), "--yes"]);
+        }
+    }
     assert_eq!(world.revert("shop/a", &by("time", &points.old)), 1);
-    assert_eq!(world.revert("shop/b", &by("point", &points.backup)), 2);
+    assert_eq!(world.revert("shop/b", &by("time", &points.backup)), 2);
     let mut other = by("backupId", &points.backup);
     other["claimName"] = json!("first");
     assert_eq!(world.revert("shop/c", &other), 2);
@@ -317,6 +328,9 @@ fn bad_requests_change_nothing(world: &World, points: &Points) {
     foreign["storageClassName"] = json!("foreign");
     let class = json!({ "metadata": { "name": "foreign" }, "provisioner": "example.com/other" });
     world.site.api.create("storageclasses", &class);
+    let mut encrypted = foreign.clone();
+    encrypted["storageClassName"] = json!("secret");
+    (world.site).class("secret", "Immediate", &json!({ "encryption": "luks2" }));
     let (fork, revert, none) = ("VolumeFork", "VolumeRevert", "no such");
     world.refused(&[
         (fork, "blog/a", by("point", &points.old), none),
@@ -336,6 +350,7 @@ fn bad_requests_change_nothing(world: &World, points: &Points) {
             at("2999-01-01T00:00:00Z"),
             "check its zone",
         ),
+        (fork, "shop/secret", encrypted, "another encryption"),
         (fork, "shop/db", by("point", &points.old), "exists"),
         (fork, "shop/elsewhere", foreign, "is not of csi.ashlar.io"),
     ]);
@@ -358,12 +373,57 @@ fn bad_requests_change_nothing(world: &World, points: &Points) {
     assert!(error.contains("Forbidden"), "{error}");
 }
 
+fn a_stalled_fork_is_retried_or_fails(world: &World, volume: &str) {
+    let Site { api, cluster, .. } = &world.site;
+    world.site.class("late", "WaitForFirstConsumer", &json!({}));
+    cluster.ok(&["snapshot", "create", volume, "--name=brief"]);
+    let mut spec = by("point", &cluster.json(&["snapshot", "show", "brief"]));
+    spec["storageClassName"] = json!("late");
+    world.submit("VolumeFork", "shop/stalled", &spec).unwrap();
+    world.phase("VolumeFork", "shop/stalled", &["Running"]);
+
+    // Its claim has no node, as after a full pool.
+    api.create("nodes", &json!({ "metadata": { "name": "node-1" } }));
+    let labels = json!({
+        "app.kubernetes.io/name": "ashlar",
+        "app.kubernetes.io/instance": "ashlar",
+        "app.kubernetes.io/component": "csi-node",
+    });
+    let pod =
+        json!({ "nodeName": "node-1", "containers": [{ "name": "driver", "image": "none" }] });
+    api.create(
+        "pods",
+        &json!({ "metadata": { "name": "plugin", "labels": labels }, "spec": pod }),
+    );
+    let ready =
+        json!({ "phase": "Running", "conditions": [{ "type": "Ready", "status": "True" }] });
+    api.patch("pods", "plugin/status", &json!({ "status": ready }));
+    wait_until("a selected node", LIMIT, || {
+        let claim = world.site.claim("shop/stalled")?;
+        (claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"] == "node-1")
+            .then_some(())
+    });
+    api.remove("pods", "plugin");
+
+    cluster.ok(&["snapshot", "delete", "brief", "--yes"]);
+    let status = world.phase("VolumeFork", "shop/stalled", &["Failed"]);
+    assert!(
+        text(&status["message"]).contains("deleted first"),
+        "{status}"
+    );
+    // A new request does not take over the old one's claim.
+    world.as_user("shop", "delete volumefork stalled").unwrap();
+    world.refused(&[("VolumeFork", "shop/stalled", spec, "exists")]);
+}
+
 fn a_deleted_claim_is_forked(world: &World, points: &Points) {
     let first = world.site.claim("shop/first").unwrap();
     let deletion = "delete pvc/db pvc/first volumefork/db";
     world.as_user("shop", deletion).unwrap();
     // external-provisioner repeats a call whose response it has missed, in order to delete.
     let repeated = world.site.request(&first["metadata"], &first["spec"]);
+    world.site.create(&repeated).unwrap();
+    world.new_claim("shop/first", &Value::Null, None);
     world.site.create(&repeated).unwrap();
 
     let status = world.points("shop/db", [0, 1]);

@@ -45,7 +45,7 @@ fn later_labels_and_limits_follow_in_both_directions_with_a_node_down() {
     a.ok("mirror enable data --interval 1h");
     b.wait_state("mirroring");
     b.ok("volume label data team=b");
-    a.ok("volume label data backup=nightly old-");
+    a.ok("volume label data backup=nightly old- ashlar.io/claim-owner=a/0");
     a.ok("volume set data --write-iops 5000");
     a.ok("mirror demote data");
     b.ok("mirror promote data");
