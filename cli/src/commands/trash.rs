@@ -33,10 +33,11 @@ pub enum TrashCommand {
         #[arg(long)]
         name: Option<String>,
     },
-    /// Delete a volume permanently. Its snapshots are kept
+    /// Delete volumes permanently. Their snapshots are kept
     Purge {
-        /// Select the volume by name or ID
-        volume: String,
+        /// Select volumes by name or ID
+        #[arg(required = true, value_name = "VOLUME")]
+        volumes: Vec<String>,
         /// Skip the confirmation prompt
         #[arg(short, long)]
         yes: bool,
@@ -81,7 +82,7 @@ pub async fn run(command: &TrashCommand, context: &mut Context) -> Result<()> {
     match command {
         TrashCommand::List { pool, selector } => list(pool.as_deref(), selector, context).await,
         TrashCommand::Restore { volume, name } => restore(volume, name.as_deref(), context).await,
-        TrashCommand::Purge { volume, yes } => purge(volume, *yes, context).await,
+        TrashCommand::Purge { volumes, yes } => purge(volumes, *yes, context).await,
     }
 }
 
@@ -120,7 +121,7 @@ async fn list(pool: Option<&str>, selector: &SelectorArgs, context: &mut Context
 }
 
 async fn restore(volume: &str, name: Option<&str>, context: &mut Context) -> Result<()> {
-    let trashed = find(volume, context).await?;
+    let trashed = find(volume, &all(context).await?)?.clone();
     let request = pb::RestoreVolumeRequest {
         request_id: request_id(),
         volume_id: trashed.volume_id,
@@ -148,32 +149,49 @@ struct PurgedView {
     purged: bool,
 }
 
-async fn purge(volume: &str, yes: bool, context: &mut Context) -> Result<()> {
-    let trashed = find(volume, context).await?;
-    super::confirm("volume", &trashed.name, yes)?;
-    let view = PurgedView {
-        id: output::id_text(&trashed.volume_id),
-        name: trashed.name,
-        purged: true,
-    };
-    let request = pb::PurgeVolumeRequest {
-        request_id: request_id(),
-        volume_id: trashed.volume_id,
-    };
-    let doing = format!("purge volume {:?}", view.name);
-    context
-        .metadata
-        .call(&doing, request, async |mut c, q| c.purge_volume(q).await)
-        .await?;
-    context
-        .output
-        .done(&view, &format!("purged volume {}", view.name))
+async fn purge(names: &[String], yes: bool, context: &mut Context) -> Result<()> {
+    let trash = all(context).await?;
+    let mut found = BTreeMap::new();
+    for name in names {
+        let trashed = find(name, &trash)?;
+        found.insert(&trashed.volume_id, trashed.name.as_str());
+    }
+    let listed = Vec::from_iter(found.values().copied()).join(", ");
+    match found.len() {
+        1 => super::confirm("volume", &listed, yes)?,
+        count => {
+            let doing = format!("deletes {count} volumes and their data: {listed}");
+            super::confirm_that(&doing, "yes", yes)?;
+        }
+    }
+    let mut views = Vec::new();
+    for (id, name) in found {
+        let request = pb::PurgeVolumeRequest {
+            request_id: request_id(),
+            volume_id: id.clone(),
+        };
+        let doing = format!("purge volume {name:?}");
+        context
+            .metadata
+            .call(&doing, request, async |mut c, q| c.purge_volume(q).await)
+            .await?;
+        views.push(PurgedView {
+            id: output::id_text(id),
+            name: name.to_owned(),
+            purged: true,
+        });
+    }
+    let output = &context.output;
+    match (names, views.as_slice()) {
+        ([_], [one]) => output.done(one, &format!("purged volume {listed}")),
+        _ => output.done(&views, &format!("purged volumes {listed}")),
+    }
 }
 
 /// Finds a volume by id, or by a name that only one volume in the trash has.
-async fn find(text: &str, context: &mut Context) -> Result<pb::TrashedVolume> {
+fn find<'a>(text: &str, trash: &'a [pb::TrashedVolume]) -> Result<&'a pb::TrashedVolume> {
     let id = uuid::Uuid::parse_str(text).ok();
-    let mut volumes = all(context).await?;
+    let mut volumes = Vec::from_iter(trash);
     volumes.retain(|v| v.name == text || id.is_some_and(|id| v.volume_id == id.as_bytes()));
     match volumes.len() {
         0 => Err(

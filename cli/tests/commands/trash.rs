@@ -47,6 +47,14 @@ fn deleted_volumes_are_listed_restored_and_purged() {
     c.ok("trash purge w --yes");
     c.run("trash restore w").exits(3);
     assert_eq!(column(&c.json("volume list"), "name"), ["v"]);
+
+    c.ok("volume create x --size 1MiB");
+    c.ok("volume delete v --yes");
+    c.ok("volume delete x --yes");
+    c.run("trash purge v x gone --yes").exits(3);
+    c.run("trash purge v x").exits(2).reports("2 volumes");
+    assert_eq!(column(&c.json("trash purge v x v -y"), "name"), ["v", "x"]);
+    assert!(column(&c.json("trash list"), "name").is_empty());
 }
 
 #[test]
