@@ -1,18 +1,16 @@
-"""Every action and its refusals, by keyboard at the width of a phone.
+"""The actions that cleanup.py leaves, and their refusals, by keyboard at the width of a phone.
 
 The arguments are the certificate directories of the admin `ann` and of a controller.
 """
 
 import json
 import os
-import shlex
 import subprocess
 import sys
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
-from typing import Any
 
 from harness import (
     ASHLAR,
@@ -21,84 +19,19 @@ from harness import (
     PHONE,
     ashlar,
     browser,
-    check_layout,
-    close_form,
     dashboard,
     go,
+    id_of,
     open_form,
-    run_form,
     tab_to,
 )
-from playwright.sync_api import Page, expect
+from playwright.sync_api import expect
+from user import CLEANUP, User
 
 REPOSITORY = f"file://{Path.cwd()}/repository"
 AUDITED = """AcquireLock CreateSchedule CreateSnapshots CreateVolume DeleteSchedule ModifyVolume PauseSchedule
 ResizeVolume RestoreVolume SetService StartScrubs UpdateSchedule"""
 CONTENTS = {name: os.urandom(1 << 20) for name in ("one", "two")}
-
-
-class User:
-    def __init__(self, page: Page, urls: dict[str, str]) -> None:
-        self.page = page
-        self.base, self.token = urls["actions_url"].split("#token=")
-        self.viewer_token = urls["url"].split("#token=")[1]
-        self.tried: set[str] = set()
-
-    def request(self, path: str, order: Any = None, token: str = "", **headers: str) -> tuple[int, Any]:
-        headers = {"Authorization": f"Bearer {token or self.token}", **headers}
-        response = self.page.request.fetch(
-            self.base + path, method="POST" if order else "GET", data=order, headers=headers
-        )
-        return response.status, response.json()
-
-    def order(self, button: str, command: str) -> dict[str, Any]:
-        """The request that the open form would send."""
-        action = self.page.get_by_label(button, exact=True).first.get_attribute("data-action")
-        values = self.page.locator("dialog form").evaluate("form => Object.fromEntries(new FormData(form))")
-        return {"action": action, "values": values, "command": command}
-
-    def act(self, button: str, fields: dict[str, str], command: str, confirm: str = "", error: str = "") -> None:
-        """Checks an action's command and refusals, and then runs it."""
-        page = self.page
-        open_form(page, button, fields)
-        expect(page.locator("#plan pre")).to_have_text(command)
-        order = self.order(button, command)
-        self.tried.add(order["action"])
-        confirmed = {**order, "confirm": confirm}
-        before = self.request("actions/tasks")
-        assert self.request("actions/tasks", confirmed, self.viewer_token)[0] == 403
-        assert self.request("actions/tasks", confirmed, Origin="http://127.0.0.1:1")[0] == 403
-        assert self.request("actions/tasks", {**confirmed, "command": "ashlar status"})[0] == 409
-        if confirm:
-            expect(page.locator("#plan .danger")).to_contain_text(confirm)
-            assert self.request("actions/tasks", order)[0] == 409
-            assert self.request("actions/tasks", {**order, "confirm": "other"})[0] == 409
-            tab_to(page, page.locator("#confirm"))
-            page.keyboard.insert_text(confirm[:-1])
-            page.keyboard.press("Enter")
-            expect(page.locator("#run")).to_be_disabled()
-            page.keyboard.insert_text(confirm[-1])
-        else:
-            expect(page.locator("#confirm")).to_be_hidden()
-        assert self.request("actions/tasks") == before
-        check_layout(page, "revert" if order["action"] == "revert" else "")
-        state, report = run_form(page), page.inner_text("#task")
-        assert state == ("failed" if error else "done") and error in report, report
-        expect(page.locator("#task pre").first).to_have_text(command)
-        check_layout(page)
-        close_form(page)
-
-    def kubectl(self, button: str, fields: dict[str, str], part: str, command: str) -> list[list[str]]:
-        """Checks that an action is left to kubectl, and returns the words of its commands."""
-        open_form(self.page, button, fields)
-        expect(self.page.locator("#plan pre")).to_contain_text(part)
-        expect(self.page.locator("#run")).to_be_hidden()
-        status, body = self.request("actions/tasks", {**self.order(button, command), "confirm": "pvc-1"})
-        assert status == 409 and "Kubernetes owns" in body["error"], body
-        lines = self.page.locator("#plan pre div").all_inner_texts()
-        check_layout(self.page, "kubectl")
-        close_form(self.page)
-        return [shlex.split(line) for line in lines]
 
 
 def contents(volume: str) -> bytes:
@@ -110,24 +43,26 @@ def contents(volume: str) -> bytes:
 
 def check_data(user: User) -> None:
     go(user.page, "volume/two")
-    user.act("Back up two", {"repository": REPOSITORY}, f"ashlar backup create --volume=two --repository={REPOSITORY}")
+    one, two = id_of("volume", "one"), id_of("volume", "two")
+    command = f"ashlar backup create --volume={two} --repository={REPOSITORY}"
+    user.act("Back up two", {"repository": REPOSITORY}, command)
     backup = ashlar("backup", "list", f"--repository={REPOSITORY}")[0]["id"]
 
     go(user.page, "volume/one")
-    user.act("Snapshot one", {"name": "monday"}, "ashlar snapshot create one --name=monday")
-    user.act("Snapshot one", {"name": MARKUP}, f"ashlar snapshot create one '--name={MARKUP}'", error="error:")
-    one, monday = ashlar("volume", "show", "one")["id"], ashlar("snapshot", "show", "monday")["id"]
+    user.act("Snapshot one", {"name": "monday"}, f"ashlar snapshot create {one} --name=monday")
+    user.act("Snapshot one", {"name": MARKUP}, f"ashlar snapshot create {one} '--name={MARKUP}'", error="error:")
+    monday = id_of("snapshot", "monday")
     command = f"ashlar backup restore {backup} --yes --into={one} --repository={REPOSITORY}"
     user.act("Restore over it one", {"backup": backup, "repository": REPOSITORY}, command, confirm="one")
     assert contents("one") == CONTENTS["two"]
-    user.act("Clone monday", {"name": "old"}, "ashlar volume create old --from-snapshot=monday")
+    user.act("Clone monday", {"name": "old"}, f"ashlar volume create old --from-snapshot={monday}")
     assert contents("old") == CONTENTS["one"]
-    user.act("Clone one", {"name": "copy"}, "ashlar volume create copy --from-volume=one")
+    user.act("Clone one", {"name": "copy"}, f"ashlar volume create copy --from-volume={one}")
     assert contents("copy") == CONTENTS["two"]
-    user.act("Clone one", {"name": "--help"}, "ashlar volume create --from-volume=one -- --help", error="error:")
+    user.act("Clone one", {"name": "--help"}, f"ashlar volume create --from-volume={one} -- --help", error="error:")
     user.act("Revert one monday", {}, f"ashlar snapshot revert {one} {monday} --yes", confirm="one")
     assert contents("one") == CONTENTS["one"]
-    user.act("Scrub one", {}, "ashlar scrub start one --wait")
+    user.act("Scrub one", {}, f"ashlar scrub start {one} --wait")
 
     go(user.page, "backups")
     command = f"ashlar backup restore {backup} --volume=restored --repository={REPOSITORY}"
@@ -137,27 +72,27 @@ def check_data(user: User) -> None:
     ashlar("volume", "delete", "restored", "--yes")
     trashed = ashlar("trash", "list")[0]["id"]
     go(user.page, "trash")
-    user.act(f"Restore {trashed}", {"name": "back"}, f"ashlar trash restore {trashed} --name=back")
+    user.act("Restore restored", {"name": "back"}, f"ashlar trash restore {trashed} --name=back")
     assert contents("back") == CONTENTS["two"]
 
 
 def check_settings(user: User) -> None:
     go(user.page, "volume/back")
-    user.act("Expand back", {"size": "8MiB"}, "ashlar volume resize back 8MiB")
-    user.act("Expand back", {"size": "4MiB"}, "ashlar volume resize back 4MiB", error="error:")
-    user.act("Limits back", {"write-iops": "500"}, "ashlar volume set back --write-iops=500")
-    back = ashlar("volume", "show", "back")["id"]
+    back, claimed = id_of("volume", "back"), id_of("volume", "pvc-1")
+    user.act("Expand back", {"size": "8MiB"}, f"ashlar volume resize {back} 8MiB")
+    user.act("Expand back", {"size": "4MiB"}, f"ashlar volume resize {back} 4MiB", error="error:")
+    user.act("Limits back", {"write-iops": "500"}, f"ashlar volume set {back} --write-iops=500")
     user.act("Replicas back", {"replicas": "2"}, f"ashlar volume set {back} --replicas=2", confirm="back")
     expect(user.page.locator(".disk")).to_have_count(2)
     volume = ashlar("volume", "show", "back")
     assert (volume["size_bytes"], volume["limits"]["write_iops"]) == (8 << 20, 500), volume
 
     go(user.page, "volume/shop/db")
-    [patch] = user.kubectl("Expand pvc-1", {"size": "20GiB"}, "20Gi", "ashlar volume resize pvc-1 20GiB")
+    [patch] = user.kubectl("Expand pvc-1", {"size": "20GiB"}, "20Gi", f"ashlar volume resize {claimed} 20GiB")
     assert patch[:6] == ["kubectl", "-n", "shop", "patch", "pvc", "db"]
     assert json.loads(patch[-1]) == {"spec": {"resources": {"requests": {"storage": "20Gi"}}}}
-    user.kubectl("Replicas pvc-1", {"replicas": "2"}, '"replicas":"2"', "ashlar volume set pvc-1 --replicas=2")
-    command = "ashlar volume set pvc-1 --read-bandwidth=100MiB/s"
+    user.kubectl("Replicas pvc-1", {"replicas": "2"}, '"replicas":"2"', f"ashlar volume set {claimed} --replicas=2")
+    command = f"ashlar volume set {claimed} --read-bandwidth=100MiB/s"
     create, patch = user.kubectl("Limits pvc-1", {"read-bandwidth": "100MiB/s"}, "100Mi", command)
     created = json.loads(create[2])
     assert created["parameters"] == {"readBandwidth": "100Mi"}
@@ -167,11 +102,11 @@ def check_settings(user: User) -> None:
 def check_schedules(user: User) -> None:
     go(user.page, "schedules")
     fields = {"name": "leap", "cron": "0 3 29 2 *", "keep": "5", "volume": "one"}
-    user.act("Create a schedule", fields, "ashlar schedule create leap '--cron=0 3 29 2 *' --keep=5 --volume=one")
-    command = "ashlar schedule update leap '--cron=0 4 29 2 *' --keep="
-    user.act("Edit leap", {"cron": "0 4 29 2 *"}, command + "5")
+    command = f"ashlar schedule create leap '--cron=0 3 29 2 *' --keep=5 --volume={id_of('volume', 'one')}"
+    user.act("Create a schedule", fields, command)
+    user.act("Edit leap", {"cron": "0 4 29 2 *"}, "ashlar schedule update leap '--cron=0 4 29 2 *'")
     expect(user.page.locator("#view")).to_contain_text("0 4 29 2 *")
-    user.act("Edit leap", {"keep": "2"}, command + "2", confirm="leap")
+    user.act("Edit leap", {"keep": "2"}, "ashlar schedule update leap --keep=2", confirm="leap")
     assert ashlar("schedule", "show", "leap")["keep"] == 2
     user.act("Pause leap", {}, "ashlar schedule pause leap")
     user.act("Resume leap", {}, "ashlar schedule resume leap")
@@ -189,12 +124,12 @@ def check_disks(user: User) -> None:
     go(user.page, "nodes")
     [old] = ashlar("disk", "list", "--node=node-1")
     path, disk = f"{Path.cwd()}/new.img", f"node-1:{old['path']}"
-    command = f"ashlar disk add {path} --node=node-1 --format --size=1GiB"
+    command = f"ashlar disk add {path} --node={id_of('node', 'node-1')} --format --size=1GiB"
     user.act("Add a disk node-1", {"path": path, "format": " ", "size": "1GiB"}, command, confirm=path)
-    user.act(f"Evacuate {disk}", {}, f"ashlar disk evacuate {disk} --wait")
+    user.act(f"Evacuate {disk}", {}, f"ashlar disk evacuate {old['id']} --wait")
     disks = ashlar("dashboard", "--print=nodes")["nodes"][0]["disks"]
     assert [d["path"] for d in disks if d["replicas"]] == [path], disks
-    user.act(f"Uncordon {disk}", {}, f"ashlar disk uncordon {disk}")
+    user.act(f"Uncordon {disk}", {}, f"ashlar disk uncordon {old['id']}")
 
 
 def check_bundle(user: User) -> None:
@@ -264,7 +199,7 @@ def main(admin: str, controller: str) -> None:
         user = User(page, urls)
         for check in check_data, check_settings, check_schedules, check_disks, check_bundle:
             check(user)
-        assert user.tried == {form["action"] for form in user.request("actions")[1]["forms"]}
+        assert user.tried == {form["action"] for form in user.request("actions")[1]["forms"]} - CLEANUP
         audited = {e["method"] for e in ashlar("dashboard", "--print=audit")["entries"] if e["name"] == "ann"}
         assert audited >= set(AUDITED.split()), audited
         check_viewers(user)

@@ -21,6 +21,14 @@ DESKTOP: ViewportSize = {"width": 1280, "height": 800}
 PHONE: ViewportSize = {"width": 360, "height": 740}
 TIMEOUT_MS = 90_000
 TABS_MAX = 200
+# The number of Tab presses from the focus to an element, or 1 if that is unknown.
+TABS_TO = """target => {
+  const scope = document.querySelector("dialog") ?? document;
+  const all = [...scope.querySelectorAll("a, button, input, select, [tabindex]")];
+  const stops = all.filter((e) => e.checkVisibility() && !e.disabled);
+  const [from, to] = [stops.indexOf(document.activeElement), stops.indexOf(target)];
+  return target === document.activeElement ? 0 : from >= 0 && to > from ? to - from : 1;
+}"""
 MARKUP = "<img src=x onerror=alert(1)>"
 CLAIM = ["--label=csi.storage.k8s.io/pvc/namespace=shop", "--label=csi.storage.k8s.io/pvc/name=db"]
 
@@ -29,6 +37,10 @@ def ashlar(*words: str) -> Any:
     """Runs a command that must succeed, and returns its JSON."""
     done = subprocess.run([ASHLAR, "-o", "json", "--timeout=60", *words], stdout=subprocess.PIPE, check=True)
     return json.loads(done.stdout or "null")
+
+
+def id_of(kind: str, name: str) -> str:
+    return str(ashlar(kind, "show", name)["id"])
 
 
 @contextmanager
@@ -83,9 +95,11 @@ def go(page: Page, fragment: str) -> None:
 def tab_to(page: Page, target: Locator) -> None:
     expect(target).to_be_visible()
     for _ in range(TABS_MAX):
-        if target.evaluate("e => e === document.activeElement"):
+        presses = target.evaluate(TABS_TO)
+        if presses == 0:
             return
-        page.keyboard.press("Tab")
+        for _ in range(presses):
+            page.keyboard.press("Tab")
     raise AssertionError(f"Tab does not reach {target}")
 
 

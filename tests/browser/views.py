@@ -14,6 +14,7 @@ from harness import (
     close_form,
     dashboard,
     go,
+    id_of,
     open_form,
     run_form,
 )
@@ -58,6 +59,9 @@ def check_views(page: Page) -> None:
         page.keyboard.press(key)
         expect(view).to_have_attribute("data-name", name)
         expect(view).to_contain_text(text)
+        expect(page.locator("#views [aria-current]")).to_have_attribute("href", f"#{name}")
+        expect(page.locator("#views [aria-current]")).to_be_visible()
+        expect(page.locator("#groups [aria-current]")).to_have_count(1)
         for size in PHONE, DESKTOP:
             page.set_viewport_size(size)
             check_layout(page)
@@ -70,14 +74,17 @@ def check_views(page: Page) -> None:
     expect(view).to_contain_text("Volumes 1 to 1 of 1")
 
     go(page, "volume/shop/db")
-    for text in "Volume pvc-1", "Claim: shop/db", "Pods: Not reported", "Waits for", "monday", "Backups in":
+    for text in "Volume pvc-1", "Claim: shop/db", "Pods: Not reported", "Limits: None", "Snapshot monday":
         expect(view).to_contain_text(text)
+    # Only `ashlar dashboard` asks the storage daemons.
+    expect(view).to_contain_text("run ashlar volume space")
+    expect(page.locator("nav [aria-current]")).to_have_text(["Volumes", "Volumes"])
     expect(page.locator(".node strong").filter(has_text="node-")).to_have_text(["node-1", "node-2", "node-3"])
-    expect(page.locator(".timeline")).to_contain_text("CreateVolume")
-    expect(page.locator(".timeline")).not_to_contain_text("mistake")
+    expect(page.locator(".timeline").last).to_contain_text("CreateVolume")
+    expect(page.locator(".timeline").last).not_to_contain_text("mistake")
     check_layout(page, "volume")
     open_form(page, "Scrub pvc-1", {})
-    expect(page.locator("#plan pre")).to_have_text("ashlar scrub start pvc-1 --wait")
+    expect(page.locator("#plan pre")).to_have_text(f"ashlar scrub start {id_of('volume', 'pvc-1')} --wait")
     expect(page.locator("#plan")).to_contain_text("this dashboard is read-only")
     expect(page.locator("#run")).to_be_hidden()
     close_form(page)

@@ -29,6 +29,7 @@ pub(super) const MODULES: &[(&str, &str)] = files!(
         "format",
         "health",
         "overview",
+        "points",
         "protection",
         "replicas",
         "runbooks",

@@ -22,7 +22,8 @@ use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
 
 use super::Context;
-use crate::client::Metadata;
+use super::volume::space;
+use crate::client::{Metadata, view_request};
 use crate::error::{CliError, Context as _, Kind, Result};
 use crate::signals::{end_of_input, termination};
 
@@ -165,15 +166,29 @@ async fn answer(
 }
 
 async fn answer_one(mut client: Metadata, (question, mut reply): Question) -> Metadata {
-    let call = client.call("query the cluster", question, async |mut c, q| {
-        c.get_view(q).await
-    });
+    let call = Box::pin(view(&mut client, question));
     tokio::select! {
         // The browser may have left meanwhile.
         view = call => drop(reply.send(view.map_err(|error| status(&error)))),
         () = reply.closed() => {}
     }
     client
+}
+
+/// The leader's view, or the one that needs the storage daemons.
+async fn view(client: &mut Metadata, request: pb::GetViewRequest) -> Result<pb::View> {
+    if request.path != "v1/volume-space" {
+        let doing = "query the cluster";
+        return client
+            .call(doing, request, async |mut c, q| c.get_view(q).await)
+            .await;
+    }
+    let mut query = url::form_urlencoded::parse(request.query.as_bytes());
+    let volume = query.find(|(key, _)| key == "volume");
+    let (_, volume) = volume.ok_or_else(|| CliError::usage("volume: a name or id is required"))?;
+    let json = serde_json::to_vec(&space::measure(&volume, client).await?);
+    let json = json.context(|| "encode the volume's space".to_owned())?;
+    Ok(pb::View { json })
 }
 
 /// What the page is told for a path, without the page.
@@ -184,7 +199,10 @@ async fn print(path: &str, context: &mut Context) -> Result<()> {
         .iter()
         .map(|(key, value)| (&**key, &**value))
         .collect();
-    let view: serde_json::Value = context.metadata.any_view(name, &query).await?;
+    let request = view_request(name, &query);
+    let json = Box::pin(view(&mut context.metadata, request)).await?.json;
+    let view: serde_json::Value = serde_json::from_slice(&json)
+        .context(|| format!("decode the leader's response for {name}"))?;
     context.output.done(&view, &format!("{view:#}"))
 }
 

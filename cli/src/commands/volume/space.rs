@@ -111,8 +111,9 @@ struct MissingView {
     reason: String,
 }
 
+/// The JSON of the command, and of the dashboard's `v1/volume-space`.
 #[derive(Serialize)]
-struct SpaceView {
+pub struct SpaceView {
     volume: String,
     volume_id: String,
     /// It goes with its last snapshot.
@@ -193,16 +194,16 @@ impl SpaceView {
     }
 }
 
-/// Shows it.
-pub async fn show(args: &SpaceArgs, context: &mut Context) -> Result<()> {
-    let volume = find(&args.volume, &mut context.metadata).await?;
+/// Asks the storage daemons what a volume and its snapshots hold.
+pub async fn measure(name: &str, metadata: &mut Metadata) -> Result<SpaceView> {
+    let volume = find(name, metadata).await?;
     let request = pb::ListSnapshotsRequest {
         volume_id: volume.volume_id.clone(),
         ..pb::ListSnapshotsRequest::default()
     };
-    let snapshots = context.metadata.snapshots(request).await?;
-    let daemons = daemons(&mut context.metadata).await?;
-    let groups = count(&volume, &context.metadata, &daemons).await;
+    let snapshots = metadata.snapshots(request).await?;
+    let daemons = daemons(metadata).await?;
+    let groups = count(&volume, metadata, &daemons).await;
     if let Some(Err(reason)) = groups.first()
         && groups.iter().all(Told::is_err)
     {
@@ -215,7 +216,12 @@ pub async fn show(args: &SpaceArgs, context: &mut Context) -> Result<()> {
             volume.name
         )));
     }
-    let view = SpaceView::new(&volume, &snapshots, groups);
+    Ok(SpaceView::new(&volume, &snapshots, groups))
+}
+
+/// Shows it.
+pub async fn show(args: &SpaceArgs, context: &mut Context) -> Result<()> {
+    let view = measure(&args.volume, &mut context.metadata).await?;
     let header = [
         Column::Left("snapshot"),
         Column::Right("unique"),

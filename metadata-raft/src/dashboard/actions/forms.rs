@@ -18,8 +18,13 @@ pub(super) type Values = BTreeMap<String, String>;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Action {
+    VolumeCreate,
+    VolumeDelete,
     Snapshot,
+    SnapshotDelete,
     Backup,
+    BackupDelete,
+    BackupGc,
     Restore,
     RestoreInto,
     Revert,
@@ -29,11 +34,15 @@ pub(super) enum Action {
     Replicas,
     Limits,
     TrashRestore,
+    TrashPurge,
+    TrashEmpty,
     ScheduleCreate,
     ScheduleUpdate,
     SchedulePause,
     ScheduleResume,
     ScheduleDelete,
+    NodeDrain,
+    NodeUncordon,
     DiskAdd,
     DiskEvacuate,
     DiskUncordon,
@@ -105,6 +114,8 @@ const NEW_VOLUME: Field = positional("name", "Name of the new volume", "");
 const SNAPSHOT: Field = positional("snapshot", "Snapshot", "");
 const BACKUP: Field = positional("backup", "Backup", "Its id, or the start of it");
 const SCHEDULE: Field = positional("schedule", "Schedule", "");
+const TRASHED: Field = positional("id", "Volume", "");
+const NODE: Field = positional("node", "Node", "");
 const DISK: Field = positional("disk", "Disk", "");
 const REPOSITORY: Field = option(
     "repository",
@@ -138,16 +149,51 @@ const fn form(
 
 pub(super) static FORMS: &[Form] = &[
     form(
+        Action::VolumeCreate,
+        "Create a volume",
+        "volume create",
+        &[
+            positional("name", "Name", "On Kubernetes, create a claim instead"),
+            option("size", "Size", "Such as 10GiB").required(),
+            option("pool", "Pool", "Default: the only pool"),
+            option("replicas", "Replicas", "1 to 5. Default: the pool's"),
+        ],
+    ),
+    form(
+        Action::VolumeDelete,
+        "Delete a volume",
+        "volume delete --yes",
+        &[VOLUME],
+    ),
+    form(
         Action::Snapshot,
         "Take a snapshot",
         "snapshot create",
         &[VOLUME, option("name", "Name", "").required()],
     ),
     form(
+        Action::SnapshotDelete,
+        "Delete a snapshot",
+        "snapshot delete --yes",
+        &[SNAPSHOT],
+    ),
+    form(
         Action::Backup,
         "Back up",
         "backup create",
         &[VOLUME.passed_as("volume"), REPOSITORY, KEY_FILE],
+    ),
+    form(
+        Action::BackupDelete,
+        "Delete a backup",
+        "backup delete --yes",
+        &[BACKUP, REPOSITORY, KEY_FILE],
+    ),
+    form(
+        Action::BackupGc,
+        "Free the space of deleted backups",
+        "backup gc",
+        &[REPOSITORY, KEY_FILE],
     ),
     form(
         Action::Restore,
@@ -205,11 +251,7 @@ pub(super) static FORMS: &[Form] = &[
         "volume set",
         &[
             VOLUME,
-            option(
-                "read-iops",
-                "Read IOPS",
-                "A number, or none. Empty fields stay unchanged",
-            ),
+            option("read-iops", "Read IOPS", "A number, or none"),
             option("write-iops", "Write IOPS", "A number, or none"),
             option("read-bandwidth", "Read bandwidth", RATE),
             option("write-bandwidth", "Write bandwidth", RATE),
@@ -224,10 +266,20 @@ pub(super) static FORMS: &[Form] = &[
         Action::TrashRestore,
         "Restore from the trash",
         "trash restore",
-        &[
-            positional("id", "Volume", ""),
-            option("name", "Name", "Default: its former name"),
-        ],
+        &[TRASHED, option("name", "Name", "Default: its former name")],
+    ),
+    form(
+        Action::TrashPurge,
+        "Purge from the trash",
+        "trash purge --yes",
+        &[TRASHED],
+    ),
+    // The plan adds the volumes.
+    form(
+        Action::TrashEmpty,
+        "Empty the trash",
+        "trash purge --yes",
+        &[],
     ),
     form(
         Action::ScheduleCreate,
@@ -272,11 +324,23 @@ pub(super) static FORMS: &[Form] = &[
         &[SCHEDULE],
     ),
     form(
+        Action::NodeDrain,
+        "Drain a node",
+        "node drain --wait",
+        &[NODE],
+    ),
+    form(
+        Action::NodeUncordon,
+        "Uncordon a node",
+        "node uncordon",
+        &[NODE],
+    ),
+    form(
         Action::DiskAdd,
         "Add a disk",
         "disk add",
         &[
-            option("node", "Node", "").required(),
+            NODE.passed_as("node"),
             positional("path", "Path", "A device or file on the node"),
             option("format", "Format it", "A blank disk needs this").switch(),
             option(
@@ -344,13 +408,18 @@ impl Form {
                 field.label
             )));
         }
+        Ok(values)
+    }
+
+    /// Refuses values that lack a required field.
+    pub fn require(&self, values: &Values) -> Result<(), Status> {
         let mut required = self.fields.iter().filter(|field| field.required);
         match required.find(|field| !values.contains_key(field.name)) {
             Some(field) => Err(Status::invalid_argument(format!(
                 "{} is required",
                 field.label
             ))),
-            None => Ok(values),
+            None => Ok(()),
         }
     }
 

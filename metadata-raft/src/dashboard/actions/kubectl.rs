@@ -68,6 +68,29 @@ pub(super) fn modify(claim: &str, values: &Values) -> Result<String, Status> {
     ))
 }
 
+/// Deletes a claim, unless a new one with another volume has its name.
+pub(super) fn delete_claim(claim: &str, volume_id: &str) -> String {
+    let (namespace, name) = claim.split_once('/').unwrap_or_default();
+    let on_claim = |verb| command_line("kubectl", &["-n", namespace, verb, "pvc", name]);
+    format!(
+        "kubectl get pv \"$({} -o jsonpath='{{.spec.volumeName}}')\" \
+         -o jsonpath='{{.spec.csi.volumeHandle}}' | {} &&\n{}",
+        on_claim("get"),
+        command_line("grep -q", &[volume_id]),
+        on_claim("delete")
+    )
+}
+
+/// Prints the VolumeSnapshot of a snapshot, or of the backup that was made from it.
+pub(super) fn find_volume_snapshot(snapshot_id: &str) -> String {
+    format!(
+        "kubectl get volumesnapshotcontent -o custom-columns=\
+         NAMESPACE:.spec.volumeSnapshotRef.namespace,NAME:.spec.volumeSnapshotRef.name,\
+         HANDLE:.status.snapshotHandle | {}",
+        command_line("grep", &[snapshot_id])
+    )
+}
+
 /// A note on how to give a volume a claim.
 pub(super) fn bind(volume: &str, claim: &str) -> String {
     let command = command_line("kubectl ashlar volume pv", &[volume, "--claim", claim]);

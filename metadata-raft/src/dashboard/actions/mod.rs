@@ -6,11 +6,13 @@
 //!   dashboard without one, such as a member's, changes nothing.
 //! - A command runs only if it is the one that the page showed, Kubernetes does not own the
 //!   setting, and the request names what it destroys.
+//! - A form is refused if a setting that it saw has changed since.
 //! - Requests from other origins are refused.
 
 mod forms;
 mod kubectl;
 mod plan;
+mod subjects;
 mod tasks;
 
 use std::path::PathBuf;
@@ -23,15 +25,16 @@ use axum::extract::{DefaultBodyLimit, Path, Query, State};
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use axum::response::Response;
-use axum::routing::get;
+use axum::routing::{get, post};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use subtle::ConstantTimeEq as _;
 use tokio::process::Command;
 use tonic::Status;
 
-use self::forms::{FORMS, Values};
-use self::plan::{Plan, Views};
+use self::forms::{FORMS, Form, Values};
+use self::plan::Plan;
+use self::subjects::{Subjects, Views};
 use self::tasks::Tasks;
 use super::{ApiError, Dashboard, bearer_token, content, is_by_address};
 
@@ -56,6 +59,9 @@ struct Order {
     /// The name that the user typed.
     #[serde(default)]
     confirm: String,
+    /// The state of its objects when the form was opened.
+    #[serde(default)]
+    seen: Values,
 }
 
 impl Actions {
@@ -88,8 +94,10 @@ impl Actions {
 pub(super) fn router() -> Router<Dashboard> {
     Router::new()
         .route("/actions", get(catalog))
+        .route("/actions/state/{action}", get(show_state))
         .route("/actions/plan/{action}", get(show_plan))
         .route("/actions/tasks", get(list).post(run))
+        .route("/actions/tasks/{id}/cancel", post(cancel))
         .route("/actions/tasks/{id}/file", get(download))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
 }
@@ -105,6 +113,18 @@ async fn catalog(State(this): State<Dashboard>, request: Parts) -> Result<Respon
     Ok(reply(
         &json!({ "forms": FORMS, "user": user, "read_only": read_only }),
     ))
+}
+
+async fn show_state(
+    State(this): State<Dashboard>,
+    Path(action): Path<String>,
+    Query(values): Query<Values>,
+    request: Parts,
+) -> Result<Response, ApiError> {
+    let views = Views(&this.source, viewer(&this, &request)?);
+    let form = Form::named(&action)?;
+    let subjects = Subjects::bind(&views, form.action, &mut form.check(&values)?).await?;
+    Ok(reply(&json!(subjects.state(form.action))))
 }
 
 async fn show_plan(
@@ -130,6 +150,11 @@ async fn run(
     if let Some(kubectl) = &plan.kubectl {
         return refuse(format!("Kubernetes owns this setting; run: {kubectl}"));
     }
+    if let Some(change) = plan.change_since(&order.seen) {
+        return refuse(format!(
+            "{change} while this form was open, so it did not run; open it again"
+        ));
+    }
     if plan.command != order.command {
         return refuse(format!(
             "the command is now `{}`; review it again",
@@ -153,6 +178,15 @@ async fn list(State(this): State<Dashboard>, request: Parts) -> Result<Response,
     viewer(&this, &request)?;
     let tasks = actor(&this, &request)?.tasks.list();
     Ok(reply(&json!({ "tasks": tasks })))
+}
+
+async fn cancel(
+    State(this): State<Dashboard>,
+    Path(id): Path<u64>,
+    request: Parts,
+) -> Result<Response, ApiError> {
+    viewer(&this, &request)?;
+    Ok(reply(&json!(actor(&this, &request)?.tasks.cancel(id)?)))
 }
 
 async fn download(

@@ -3,18 +3,22 @@
 //! Invariants:
 //! - A task runs its plan's arguments unchanged, without a shell or standard input.
 //! - It does not depend on the request that started it, so a closed page interrupts nothing.
+//! - A cancelled command gets SIGTERM and may clean up. Its task runs until it has exited, and the
+//!   plan's stop command too.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader};
 use tokio::process::{Child, Command};
+use tokio::sync::Notify;
 use tonic::Status;
 
-use super::forms::{Action, BUNDLE};
+use super::forms::{Action, BUNDLE, command_line};
 use super::plan::Plan;
 use crate::clock::unix_ms;
 
@@ -38,6 +42,11 @@ pub(super) struct Task {
     output: VecDeque<String>,
     /// The name of the file that it writes for download.
     file: Option<&'static str>,
+    /// The command that a cancellation runs.
+    stop_command: Option<String>,
+    cancel_requested: bool,
+    #[serde(skip)]
+    cancellation: Arc<Notify>,
 }
 
 #[derive(Clone, Copy, PartialEq, Serialize)]
@@ -46,6 +55,7 @@ enum State {
     Running,
     Done,
     Failed,
+    Cancelled,
 }
 
 pub(super) struct Tasks {
@@ -107,6 +117,9 @@ impl Tasks {
             progress: None,
             output: VecDeque::new(),
             file: (plan.form.action == Action::SupportBundle).then_some(BUNDLE),
+            stop_command: plan.stop.as_ref().map(|stop| command_line("ashlar", stop)),
+            cancel_requested: false,
+            cancellation: Arc::default(),
         };
         let child = self.spawn(&task, &plan.arguments);
         let child = child
@@ -119,8 +132,22 @@ impl Tasks {
             // Most tasks have no directory.
             let _ = std::fs::remove_dir_all(self.directory_of(removed.id));
         }
-        tokio::spawn(self.clone().follow(task.id, child));
+        tokio::spawn(self.clone().follow(task.clone(), child, plan.stop));
         Ok(task)
+    }
+
+    pub fn cancel(&self, id: u64) -> Result<Task, Status> {
+        let mut all = self.lock();
+        let task = all.iter_mut().find(|task| task.id == id);
+        let task = task.ok_or_else(|| Status::not_found(format!("task {id} does not exist")))?;
+        if task.state != State::Running {
+            return Err(Status::failed_precondition(format!(
+                "task {id} has already ended"
+            )));
+        }
+        task.cancel_requested = true;
+        task.cancellation.notify_one();
+        Ok(task.clone())
     }
 
     fn spawn(&self, task: &Task, arguments: &[String]) -> std::io::Result<Child> {
@@ -136,24 +163,47 @@ impl Tasks {
             .spawn()
     }
 
-    async fn follow(self: Arc<Self>, id: u64, mut child: Child) {
+    async fn follow(self: Arc<Self>, task: Task, child: Child, stop: Option<Vec<String>>) {
+        let id = task.id;
+        let state = match (self.wait(id, child, &task.cancellation).await, stop) {
+            (State::Cancelled, Some(stop)) => {
+                self.print(id, format!("$ {}", command_line("ashlar", &stop)));
+                match self.spawn(&task, &stop) {
+                    Ok(child) => match self.wait(id, child, &Notify::new()).await {
+                        State::Done => State::Cancelled,
+                        failed => failed,
+                    },
+                    Err(error) => {
+                        self.print(id, format!("error: cannot start the command: {error}"));
+                        State::Failed
+                    }
+                }
+            }
+            (state, _) => state,
+        };
+        self.update(id, |task| {
+            (task.state, task.ended_unix_ms, task.progress) = (state, Some(unix_ms()), None);
+        });
+    }
+
+    /// Records a command's output until it exits. One that succeeds in spite of a cancellation is
+    /// done.
+    async fn wait(&self, id: u64, mut child: Child, cancellation: &Notify) -> State {
         let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
-        let (status, (), ()) = tokio::join!(
-            child.wait(),
+        let ((status, is_cancelled), (), ()) = tokio::join!(
+            exit(child, cancellation),
             self.record(id, stdout),
             self.record(id, stderr)
         );
-        self.update(id, |task| {
-            (task.ended_unix_ms, task.progress) = (Some(unix_ms()), None);
-            task.state = State::Failed;
-            match status {
-                Ok(status) if status.success() => task.state = State::Done,
-                // The command has printed its error.
-                Ok(status) if status.code().is_some() => {}
-                Ok(status) => task.output.push_back(format!("error: {status}")),
-                Err(error) => task.output.push_back(format!("error: {error}")),
-            }
-        });
+        match status {
+            Ok(status) if status.success() => return State::Done,
+            Ok(_) if is_cancelled => return State::Cancelled,
+            // The command has printed its error.
+            Ok(status) if status.code().is_some() => {}
+            Ok(status) => self.print(id, format!("error: {status}")),
+            Err(error) => self.print(id, format!("error: {error}")),
+        }
+        State::Failed
     }
 
     async fn record(&self, id: u64, stream: Option<impl AsyncRead + Unpin>) {
@@ -161,16 +211,20 @@ impl Tasks {
         let mut lines = BufReader::new(stream).split(b'\n');
         while let Ok(Some(line)) = lines.next_segment().await {
             let line = String::from_utf8_lossy(&line);
-            self.update(id, |task| match line.strip_prefix(PROGRESS) {
-                Some(progress) => task.progress = Some(progress.to_owned()),
-                None => {
-                    if task.output.len() == LINES_MAX {
-                        task.output.pop_front();
-                    }
-                    task.output.push_back(line.to_string());
-                }
-            });
+            match line.strip_prefix(PROGRESS) {
+                Some(bar) => self.update(id, |task| task.progress = Some(bar.to_owned())),
+                None => self.print(id, line.to_string()),
+            }
         }
+    }
+
+    fn print(&self, id: u64, line: String) {
+        self.update(id, |task| {
+            if task.output.len() == LINES_MAX {
+                task.output.pop_front();
+            }
+            task.output.push_back(line);
+        });
     }
 
     fn update(&self, id: u64, change: impl FnOnce(&mut Task)) {
@@ -186,4 +240,17 @@ impl Tasks {
     fn lock(&self) -> MutexGuard<'_, VecDeque<Task>> {
         self.all.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// The exit status of a command, and whether it was asked to stop.
+async fn exit(mut child: Child, cancellation: &Notify) -> (std::io::Result<ExitStatus>, bool) {
+    tokio::select! {
+        status = child.wait() => return (status, false),
+        () = cancellation.notified() => {}
+    }
+    // A child keeps its id until it is reaped, so the signal reaches no other process.
+    if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
+        let _ = kill_process(pid, Signal::TERM);
+    }
+    (child.wait().await, true)
 }

@@ -1,8 +1,11 @@
 // The dialog of an action: its form, the server's plan for the values, and then its task.
 //
-// Invariant: it submits only the values of the plan that it shows. The server checks that again.
+// Invariants:
+// - It submits only the values of the plan that it shows. The server checks that again.
+// - It acts on the objects of its button, by id, whatever the page shows by then.
+// - It submits the settings that it saw when it opened, so that the server refuses a stale form.
 
-/** @import { Catalog, Field, Plan, Task, Values } from "./types.js" */
+/** @import { Catalog, Field, Given, Plan, Task, Values } from "./types.js" */
 import { send } from "./api.js";
 import { byId, h, identity, input, refocus, render } from "./dom.js";
 import { message } from "./format.js";
@@ -35,8 +38,8 @@ const failure = (text) => h("p", { class: "notice danger", role: "alert" }, text
 /** @type {(text: string) => Element} */
 const closeButton = (text) => h("button", { type: "button", "data-close": true }, text);
 
-/** @type {(dialog: HTMLDialogElement, first: Task, changed: () => void) => Promise<void>} */
-async function follow(dialog, first, changed) {
+/** @type {(dialog: HTMLDialogElement, first: Task) => Promise<Task>} */
+async function follow(dialog, first) {
   const [report, close] = [h("div", { id: "task" }), /** @type {HTMLElement} */ (closeButton("Close"))];
   dialog.replaceChildren(h("h2", { id: "dialog-title" }, first.title), report, buttons(close));
   close.focus();
@@ -49,7 +52,7 @@ async function follow(dialog, first, changed) {
       isRunning && soft("It continues if you close this. See Tasks."),
       problem && failure(problem),
     );
-    if (!isRunning) return changed();
+    if (!isRunning) break;
     await new Promise((resolve) => setTimeout(resolve, POLL_MS));
     try {
       [task, problem] = [(await listTasks()).find(({ id }) => id === first.id) ?? task, ""];
@@ -57,6 +60,7 @@ async function follow(dialog, first, changed) {
       problem = message(error);
     }
   }
+  return task;
 }
 
 /** @type {(title: string, opener: Element) => HTMLDialogElement} */
@@ -76,29 +80,50 @@ function createDialog(title, opener) {
 }
 
 /**
- * Opens the form of a button from `widgets.action`. `changed` is called when its task ends.
- * @type {(catalog: Catalog, opener: Element, changed: () => void) => void}
+ * Opens the form of a button from `widgets.action`. `changed` is called when its task ends, or the
+ * dialog closes before that.
+ * @type {(catalog: Catalog, opener: Element, changed: (task: Task, action: string, values: Values) => void) => Promise<void>}
  */
-export function openAction(catalog, opener, changed) {
-  const action = opener.getAttribute("data-action");
-  /** @type {(name: string) => Values} */
-  const data = (name) => JSON.parse(opener.getAttribute(name) ?? "{}");
-  const [given, defaults] = [data("data-given"), data("data-defaults")];
-  const spec = catalog.forms.find((form) => form.action === action);
-  if (!spec) throw new Error(`the server has no action ${action}`);
-  const volumeId = given.volume && byId("view").querySelector("[data-volume-id]")?.getAttribute("data-volume-id");
+export async function openAction(catalog, opener, changed) {
+  const spec = catalog.forms.find((form) => form.action === opener.getAttribute("data-action"));
+  if (!spec) throw new Error(`the server has no action ${opener.getAttribute("data-action")}`);
+  const { action, fields } = spec;
+  /** @type {Given} */
+  const given = JSON.parse(opener.getAttribute("data-given") ?? "{}");
+  const ids = Object.fromEntries(Object.entries(given).map(([field, { id, name }]) => [field, id ?? name]));
+  const dialog = createDialog(spec.title, opener);
+  const waiting = dialog.appendChild(h("div", {}, soft("Loading…")));
+  dialog.showModal();
+  /** @type {Values} */
+  let seen;
+  try {
+    seen = await (await send(`actions/state/${action}?${new URLSearchParams(ids)}`)).json();
+  } catch (error) {
+    return render(waiting, failure(message(error)), buttons(closeButton("Close")));
+  }
 
-  const rows = spec.fields.map((field) => fieldRow(field, given[field.name], defaults[field.name]));
+  const rows = fields.map((field) => fieldRow(field, given[field.name]?.name, seen[field.name]));
+  const others = Object.entries(seen).filter(([key]) => !fields.some(({ name }) => name === key));
+  const facts = others.map(([key, value]) => `${key} is ${value}`).join("; ");
+  const state = facts && h("div", { class: "soft hint state" }, `Now: ${facts}.`);
   const shown = h("div", { id: "plan", "aria-live": "polite" });
   const [confirm, prompt] = [input({ id: "confirm" }), h("span", {})];
   const confirmation = h("label", { hidden: true }, prompt, confirm);
   const problem = h("div", {});
   const run = h("button", { id: "run", class: "primary", disabled: true, hidden: catalog.read_only !== null }, "Run");
   const form = /** @type {HTMLFormElement} */ (
-    h("form", {}, rows, shown, confirmation, problem, buttons(run, closeButton(catalog.read_only ? "Close" : "Cancel")))
+    h(
+      "form",
+      {},
+      rows,
+      state,
+      shown,
+      confirmation,
+      problem,
+      buttons(run, closeButton(catalog.read_only ? "Close" : "Cancel")),
+    )
   );
-  const dialog = createDialog(spec.title, opener);
-  /** @type {{ plan: Plan, values: object } | null} */
+  /** @type {{ plan: Plan, values: Values } | null} */
   let planned = null;
   let [typing, round] = [0, 0];
 
@@ -126,16 +151,21 @@ export function openAction(catalog, opener, changed) {
   }
 
   async function makePlan() {
-    const [mine, values] = [round, /** @type {Values} */ (Object.fromEntries(new FormData(form)))];
+    const [mine, typed] = [round, /** @type {Values} */ (Object.fromEntries(new FormData(form)))];
     if (form.matches(":invalid")) return render(shown, soft("Fill in the fields to see the command."));
+    // The command sets only what the user changed.
+    const kept = fields.filter(({ name, required }) => !required && typed[name]?.trim() === seen[name]);
+    for (const { name } of kept) delete typed[name];
+    if (
+      kept.some(({ name }) => name in seen) &&
+      Object.entries(typed).every(([name, text]) => name in ids || !text.trim())
+    )
+      return render(shown, soft("Change a field to see the command."));
+    const values = { ...typed, ...ids };
     try {
       /** @type {Plan} */
       const plan = await (await send(`actions/plan/${action}?${new URLSearchParams(values)}`)).json();
       if (mine !== round) return;
-      // A destructive command names its volume by id.
-      if (volumeId && plan.destroys && !plan.command.includes(volumeId)) {
-        throw new Error("The volume on this page is gone, and another one has its name. Reload the page.");
-      }
       planned = { plan, values };
       showPlan(plan);
       updateButton();
@@ -156,18 +186,22 @@ export function openAction(catalog, opener, changed) {
   form.addEventListener("submit", async (event) => {
     event.preventDefault();
     if (!planned || run.hasAttribute("hidden")) return;
-    const order = { action, values: planned.values, command: planned.plan.command, confirm: confirm.value.trim() };
+    const { values, plan } = planned;
+    const order = { action, values, seen, command: plan.command, confirm: confirm.value.trim() };
     planned = null;
     updateButton();
     try {
-      await follow(dialog, await (await send("actions/tasks", order)).json(), changed);
+      changed(await follow(dialog, await (await send("actions/tasks", order)).json()), action, values);
     } catch (error) {
+      // The next plan may destroy something else.
+      confirm.value = "";
       render(problem, failure(message(error)));
       await makePlan();
     }
   });
-  dialog.append(form);
-  dialog.showModal();
-  /** @type {HTMLElement | null} */ (form.querySelector("input[name]:not([readonly])"))?.focus();
-  void makePlan();
+  waiting.replaceWith(form);
+  /** @type {HTMLElement | null} */ (
+    form.querySelector("input[name]:not([readonly])") ?? form.querySelector("input, [data-close]")
+  )?.focus();
+  await makePlan();
 }

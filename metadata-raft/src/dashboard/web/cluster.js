@@ -12,14 +12,21 @@ const states = (part) => [pill(part.state), " ", part.service !== "in_use" && pi
 /** @type {(node: StorageNode) => Child[][]} */
 function nodeRows(node) {
   const name = [node.name, node.zone && soft(node.zone)];
-  const state = [states(node), node.state === "silent" && soft(`for ${lasting(node.silent_seconds)}`)];
-  const add = node.state === "alive" && action("Add a disk", "disk-add", { node: node.name });
+  const state = [
+    states(node),
+    node.state === "silent" && soft(`for ${lasting(node.silent_seconds)}`),
+    buttons(
+      node.disks.length > 0 && node.service !== "draining" && action("Drain", "node-drain", { node }),
+      node.service !== "in_use" && action("Uncordon", "node-uncordon", { node }),
+    ),
+  ];
+  const add = node.state === "alive" && action("Add a disk", "disk-add", { node });
   if (node.disks.length === 0) return [[name, state, "–", "", "", "", "", "", add]];
   return node.disks.map((d, at) => {
     const a = d.activity;
     // A replaced disk may have the same path.
     const isUnique = node.disks.filter((other) => other.path === d.path).length === 1;
-    const disk = isUnique ? `${node.name}:${d.path}` : d.id;
+    const disk = { id: d.id, name: isUnique ? `${node.name}:${d.path}` : d.id };
     return [
       at ? soft(node.name) : name,
       at ? "" : state,
@@ -31,7 +38,8 @@ function nodeRows(node) {
       speed(a.read_bytes_per_second + a.write_bytes_per_second),
       buttons(
         d.service !== "draining" && action("Evacuate", "disk-evacuate", { disk }),
-        d.service !== "in_use" && action("Uncordon", "disk-uncordon", { disk }),
+        // A disk shares the state of its node.
+        d.service !== "in_use" && d.service !== node.service && action("Uncordon", "disk-uncordon", { disk }),
         at === 0 && add,
       ),
     ];

@@ -1,41 +1,47 @@
 // Snapshots, schedules, backups and mirrors.
 
-/** @import { Child, Column, Responses, Schedule, Snapshot, View } from "./types.js" */
+/** @import { Backup, Child, Column, Named, Responses, Schedule, Snapshot, View } from "./types.js" */
 import { get } from "./api.js";
 import { h } from "./dom.js";
 import { bytes, date, lasting, whole } from "./format.js";
-import { action, buttons, mono, pill, searchForm, soft, table, tags } from "./widgets.js";
+import { action, buttons, mono, pill, searchForm, soft, table, tags, volumeLink } from "./widgets.js";
 
 const query = { filter: "" };
+/**
+ * The backups that this page deleted. The leader's listing may have them for another minute.
+ * @type {Set<string>}
+ */
+export const deletedBackups = new Set();
 
-/** @type {(title: string, list: Snapshot[], mayRevert: boolean) => Element} */
-export function snapshotTable(title, list, mayRevert) {
-  const rows = list.map(({ name: snapshot, volume, ...s }) => [
-    snapshot,
-    volume,
-    pill(s.state),
-    bytes(s.size_bytes),
-    date(s.created_unix_ms),
-    s.group ?? "–",
-    s.state === "ready" &&
-      buttons(
-        action("Clone", "clone-snapshot", { snapshot }),
-        mayRevert && action("Revert", "revert", { volume, snapshot }),
-      ),
-  ]);
-  return table(
-    title,
-    [
-      ["Snapshot", "name"],
-      ["Volume", "name"],
-      ["State"],
-      ["Size", "number"],
-      ["Taken"],
-      ["Group", "name"],
-      ["Actions"],
-    ],
-    rows,
-    "None.",
+/** @type {() => Promise<Responses["backups"]>} */
+export async function getBackups() {
+  const { backups, problem } = await get("backups");
+  return { backups: backups?.filter(({ id }) => !deletedBackups.has(id)) ?? null, problem };
+}
+
+/**
+ * With a `volume`, it can also be reverted to the snapshot.
+ * @type {(snapshot: Snapshot, volume?: Named) => Element}
+ */
+export function snapshotButtons(snapshot, volume) {
+  const isReady = snapshot.state === "ready";
+  return buttons(
+    isReady && action("Clone", "clone-snapshot", { snapshot }),
+    isReady && volume && action("Revert", "revert", { volume, snapshot }),
+    snapshot.state !== "deleting" && action("Delete", "snapshot-delete", { snapshot }),
+  );
+}
+
+/**
+ * With a `volume`, the backup can also be restored over it.
+ * @type {(backup: Backup, volume?: Named) => Element}
+ */
+export function backupButtons({ id }, volume) {
+  const backup = { name: id };
+  return buttons(
+    action("Restore", "restore", { backup }),
+    volume && action("Restore over the volume", "restore-into", { volume, backup }),
+    action("Delete", "backup-delete", { backup }),
   );
 }
 
@@ -44,23 +50,40 @@ export const snapshots = {
   tools: (refresh) => searchForm(query, [["filter", "Filter", "snapshot or volume name"]], refresh),
   async body() {
     const { total, snapshots } = await get("snapshots", query);
-    // A snapshot outlives its volume, whose name may be in use again, so reverts are on its page.
+    const rows = snapshots.map((s) => [
+      s.name,
+      s.volume_id ? volumeLink({ id: s.volume_id, name: s.volume }) : s.volume,
+      pill(s.state),
+      bytes(s.size_bytes),
+      date(s.created_unix_ms),
+      s.group ?? "–",
+      // A snapshot outlives its volume, so reverts are on the volume's page.
+      snapshotButtons(s),
+    ]);
     return [
-      snapshotTable(
-        total > snapshots.length
-          ? `Snapshots, newest ${snapshots.length} of ${whole(total)}`
-          : "Snapshots, newest first",
-        snapshots,
-        false,
+      table(
+        total > rows.length ? `Snapshots, newest ${rows.length} of ${whole(total)}` : "Snapshots, newest first",
+        [
+          ["Snapshot", "name"],
+          ["Volume", "name"],
+          ["State"],
+          ["Size", "number"],
+          ["Taken"],
+          ["Group", "name"],
+          ["Actions"],
+        ],
+        rows,
+        "None.",
       ),
     ];
   },
 };
 
 /** @type {(schedule: Schedule) => Child[]} */
-function scheduleRow({ name: schedule, ...s }) {
+function scheduleRow(s) {
+  const given = { schedule: s };
   return [
-    [schedule, s.backup_to && soft(mono(s.backup_to))],
+    [s.name, s.backup_to && soft(mono(s.backup_to))],
     s.cron,
     s.volume ?? (Object.keys(s.labels).length ? tags(s.labels) : "deleted"),
     whole(s.keep),
@@ -68,9 +91,9 @@ function scheduleRow({ name: schedule, ...s }) {
     date(s.succeeded_unix_ms),
     s.paused ? pill("paused") : date(s.next_unix_ms),
     buttons(
-      action("Edit", "schedule-update", { schedule }, { cron: s.cron, keep: String(s.keep) }),
-      s.paused ? action("Resume", "schedule-resume", { schedule }) : action("Pause", "schedule-pause", { schedule }),
-      action("Delete", "schedule-delete", { schedule }),
+      action("Edit", "schedule-update", given),
+      s.paused ? action("Resume", "schedule-resume", given) : action("Pause", "schedule-pause", given),
+      action("Delete", "schedule-delete", given),
     ),
   ];
 }
@@ -98,35 +121,36 @@ export const schedules = {
   },
 };
 
-/**
- * With a `volume`, each backup can also be restored over it.
- * @type {(found: Responses["backups"], none: string, volume?: string) => Element}
- */
-export function backupTable({ backups, problem }, none, volume) {
-  const rows = (backups ?? []).map(({ id: backup, ...b }) => [
-    backup,
-    [b.volume_gone ? `${b.volume} (deleted, or of another cluster)` : b.volume, soft(b.claim)],
+/** @type {(found: Responses["backups"]) => Element} */
+function backupTable({ backups, problem }) {
+  const rows = (backups ?? []).map((b) => [
+    b.id,
+    [
+      b.volume_gone ? `${b.volume} (deleted, or of another cluster)` : volumeLink({ id: b.volume_id, name: b.volume }),
+      soft(b.claim),
+    ],
     bytes(b.size_bytes),
     date(b.snapshot_unix_ms),
     b.schedule ?? "–",
-    buttons(
-      action("Restore", "restore", { backup }),
-      volume && action("Restore over the volume", "restore-into", { volume, backup }),
-    ),
+    backupButtons(b),
   ]);
   return table(
     "Backups in the default repository, newest first",
     [["Backup", "mono"], ["Volume", "name"], ["Size", "number"], ["Taken"], ["Made by", "name"], ["Actions"]],
     rows,
-    problem ?? (backups ? none : "Waiting for a backup worker to list the repository."),
+    problem ?? (backups ? "None." : "Waiting for a backup worker to list the repository."),
   );
 }
 
 /** @type {View} */
 export const backups = {
   body: async () => [
-    buttons(action("Restore a backup", "restore")),
-    backupTable(await get("backups"), "None."),
+    buttons(
+      action("Restore a backup", "restore"),
+      action("Delete a backup", "backup-delete"),
+      action("Free space", "backup-gc"),
+    ),
+    backupTable(await getBackups()),
     h(
       "p",
       { class: "soft" },

@@ -1,6 +1,6 @@
 // The page's entry point: navigation, refreshes, keys and sign-in.
 
-/** @import { Catalog, Child, Member, Overview, View } from "./types.js" */
+/** @import { Catalog, Child, Member, Overview, Task, Values, View } from "./types.js" */
 import { getCatalog, openAction } from "./actions.js";
 import { ApiError, get } from "./api.js";
 import { nodes, rebuilds } from "./cluster.js";
@@ -9,10 +9,10 @@ import { audit, events } from "./events.js";
 import { message } from "./format.js";
 import { clearHealth, showHealth, showOutage, showUnknown } from "./health.js";
 import { memberReport, overview } from "./overview.js";
-import { backups, mirrors, schedules, snapshots } from "./protection.js";
+import { backups, deletedBackups, mirrors, schedules, snapshots } from "./protection.js";
 import { runbooks } from "./runbooks.js";
 import { space } from "./space.js";
-import { download, tasks } from "./tasks.js";
+import { cancel, download, tasks } from "./tasks.js";
 import { trash, turnPage, volume, volumes } from "./volumes.js";
 import { notice } from "./widgets.js";
 
@@ -142,6 +142,20 @@ async function refresh() {
   if (mine === round && !document.hidden) timer = setTimeout(refresh, REFRESH_MS);
 }
 
+/**
+ * Marks a view and its group, and offers the other views of that group.
+ * @type {(name: string) => void}
+ */
+function showPlace(name) {
+  const views = document.querySelector(`#views a[href="#${name === "volume" ? "volumes" : name}"]`);
+  const group = views?.parentElement;
+  const first = group?.querySelector("a")?.getAttribute("href");
+  for (const other of byId("views").children) other.toggleAttribute("hidden", other !== group);
+  for (const link of document.querySelectorAll("nav a")) link.removeAttribute("aria-current");
+  views?.setAttribute("aria-current", name === "volume" ? "true" : "page");
+  document.querySelector(`#groups a[href="${first}"]`)?.setAttribute("aria-current", "true");
+}
+
 function navigate() {
   // `ashlar dashboard` puts the token behind the address, where no server sees it.
   const token = /^#token=([\w-]+)$/.exec(location.hash)?.[1];
@@ -151,10 +165,7 @@ function navigate() {
     history.replaceState(null, "", location.pathname);
   }
   if (location.hash !== "#main") fragment = location.hash.slice(1);
-  for (const link of document.querySelectorAll("nav a")) {
-    if (link.getAttribute("href") === `#${current().name}`) link.setAttribute("aria-current", "page");
-    else link.removeAttribute("aria-current");
-  }
+  showPlace(current().name);
   void refresh();
 }
 
@@ -163,6 +174,15 @@ function turn(by) {
   if (current().view !== volumes) return;
   turnPage(by);
   void refresh();
+}
+
+/** @type {(task: Task, action: string, values: Values) => void} */
+function afterAction({ state }, action, values) {
+  if (state === "done" && action === "backup-delete") deletedBackups.add(values.backup ?? "");
+  const list = { "volume-delete": "#volumes", "trash-purge": "#trash" }[action];
+  // The page's volume is gone, and its name may pass to another.
+  if (state === "done" && list && current().view === volume) location.hash = list;
+  else void refresh();
 }
 
 document.addEventListener("keydown", (event) => {
@@ -180,7 +200,8 @@ document.addEventListener("keydown", (event) => {
   }
 });
 onClick("data-turn", (by) => turn(Number(by)));
-onClick("data-action", (_, button) => catalog && openAction(catalog, button, refresh));
+onClick("data-action", (_, button) => catalog && openAction(catalog, button, afterAction));
+onClick("data-cancel", (id, button) => cancel(id).then(refresh, (error) => button.after(notice(message(error)))));
 onClick("data-download", (id, button) =>
   download(id, button.getAttribute("data-key") ?? "").catch((error) => button.after(notice(message(error)))),
 );

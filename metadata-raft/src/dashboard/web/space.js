@@ -22,7 +22,7 @@ export const space = {
     });
     let start = 0;
     const bars = parts.map(([, size], at) => {
-      const width = (size * 100) / (found.used_bytes || 1);
+      const width = (size * 100) / (found.capacity_bytes || 1);
       start += width;
       return h("rect", { class: `part-${at}`, x: start - width, width, height: 1 });
     });
@@ -44,7 +44,19 @@ export const space = {
       card(
         `${bytes(found.used_bytes)} of ${bytes(found.capacity_bytes)} used (${percent(found.used_bytes, found.capacity_bytes)} %), over all replicas`,
         h("svg", { class: "parts", viewBox: "0 0 100 1", preserveAspectRatio: "none", "aria-hidden": "true" }, bars),
-        h("ul", { class: "legend" }, legend),
+        h(
+          "ul",
+          { class: "legend" },
+          legend,
+          h(
+            "li",
+            {},
+            h("span", { class: "swatch free" }),
+            "Free: ",
+            h("strong", {}, bytes(Math.max(0, found.capacity_bytes - found.used_bytes))),
+          ),
+        ),
+        found.trash_bytes > 0 && buttons(h("a", { href: "#trash" }, "Review the trash")),
       ),
       table(
         "Largest volumes",

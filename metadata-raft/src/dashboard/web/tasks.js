@@ -9,6 +9,19 @@ import { buttons, card, pill, pre, soft, withCode } from "./widgets.js";
 /** @type {() => Promise<Task[]>} */
 export const listTasks = async () => (await (await send("actions/tasks")).json()).tasks;
 
+/** @type {(id: string) => Promise<Response>} */
+export const cancel = (id) => send(`actions/tasks/${id}/cancel`, {});
+
+/** @type {(task: Task) => Child} */
+function cancellation({ id, cancel_requested, stop_command }) {
+  if (cancel_requested) return soft("Cancelled; waiting for the command to clean up.");
+  const then = stop_command ? `, and then runs \`${stop_command}\`` : "";
+  return [
+    buttons(h("button", { type: "button", "data-cancel": id, "data-key": `cancel-${id}` }, "Cancel the task")),
+    h("div", { class: "soft hint" }, withCode(`That interrupts the command like Ctrl-C${then}.`)),
+  ];
+}
+
 /** @type {(task: Task) => Child[]} */
 export function taskReport(task) {
   const seconds = Math.max(0, (task.ended_unix_ms ?? Date.now()) - task.started_unix_ms) / 1000;
@@ -30,6 +43,7 @@ export function taskReport(task) {
         h("progress", { max: 100, value: progress?.match(/(\d+)%/)?.[1], "aria-label": "Progress" }),
         soft(progress),
       ),
+    task.state === "running" && cancellation(task),
     task.output.length > 0 && h("div", { class: "output" }, pre(task.output.join("\n"))),
     task.state === "done" &&
       task.file &&

@@ -4,6 +4,10 @@
 export type Child = Node | string | null | undefined | false | Child[];
 export type Attributes = Record<string, string | number | boolean | null | undefined>;
 export type Values = Record<string, string>;
+/** An object that the page shows by name, and acts on by id. An older leader omits some ids. */
+export type Named = { id?: string; name: string };
+/** The fixed fields of a form. */
+export type Given = Record<string, Named>;
 /** A title and a class. */
 export type Column = [string, string?];
 
@@ -98,6 +102,7 @@ export interface CacheShortage {
 }
 
 export interface StorageNode {
+  id: string;
   name: string;
   zone: string;
   state: string;
@@ -132,9 +137,26 @@ export interface Volume {
   offline_disk_ids?: string[];
 }
 
+export interface Limits {
+  read_iops: number;
+  write_iops: number;
+  read_bytes_per_second: number;
+  write_bytes_per_second: number;
+  burst_seconds: number;
+}
+
+export interface Share {
+  snapshot_id?: string;
+  unique_bytes: number;
+  unique_bytes_with_replicas: number;
+}
+
 export interface Snapshot {
+  id: string;
   name: string;
   volume: string;
+  volume_id?: string;
+  clones?: number;
   size_bytes: number;
   created_unix_ms: number;
   state: string;
@@ -153,6 +175,7 @@ export interface Backup {
 }
 
 export interface Schedule {
+  id?: string;
   name: string;
   cron: string;
   volume: string | null;
@@ -198,7 +221,9 @@ export interface Responses {
     pods: string[] | null;
     snapshots: Snapshot[];
     waits: { operation: string; disk: string | null; seconds: number; waits_for: string; way_out: string }[];
+    settings?: { replicas: number; min_replicas: number; limits: Limits };
   };
+  "volume-space": { head: Share; snapshots: Share[]; missing: { group: number; reason: string }[] };
   rebuilds: {
     waiting: number;
     unplaced: number;
@@ -287,7 +312,9 @@ export interface Task {
   id: number;
   title: string;
   command: string;
-  state: "running" | "done" | "failed";
+  state: "running" | "done" | "failed" | "cancelled";
+  cancel_requested: boolean;
+  stop_command: string | null;
   started_unix_ms: number;
   ended_unix_ms: number | null;
   progress: string | null;

@@ -1,11 +1,12 @@
 // The list of volumes, a volume's page and the trash.
 
-/** @import { Column, Volume, View } from "./types.js" */
+/** @import { Child, Column, Limits, Responses, Volume, View } from "./types.js" */
 import { get } from "./api.js";
 import { h } from "./dom.js";
 import { timeline } from "./events.js";
 import { bytes, count, date, lasting, message, millis, speed, whole } from "./format.js";
-import { backupTable, snapshotTable } from "./protection.js";
+import { restorePoints } from "./points.js";
+import { getBackups } from "./protection.js";
 import { replicaLine, replicaPicture } from "./replicas.js";
 import { action, buttons, card, mono, pill, searchForm, soft, table, tags, volumeLink } from "./widgets.js";
 
@@ -83,6 +84,7 @@ export const volumes = {
       ? `Volumes ${whole(first + 1)} to ${whole(first + rows.length)} of ${whole(found.total)}`
       : "Volumes";
     return [
+      buttons(action("Create a volume", "volume-create")),
       table(title, COLUMNS, rows, "No matching volumes."),
       buttons(
         h("button", { type: "button", "data-turn": -1, disabled: found.page <= 1 }, "Previous"),
@@ -93,7 +95,7 @@ export const volumes = {
 };
 
 /** @type {(volume: Volume) => Element} */
-function volumeActions({ name: volume }) {
+function volumeActions(volume) {
   const labels = {
     snapshot: "Snapshot",
     backup: "Back up",
@@ -103,11 +105,46 @@ function volumeActions({ name: volume }) {
     replicas: "Replicas",
     limits: "Limits",
     scrub: "Scrub",
+    "schedule-create": "Schedule",
+    "volume-delete": "Delete",
   };
-  return buttons(
-    Object.entries(labels).map(([name, text]) => action(text, name, { volume })),
-    action("Schedule", "schedule-create", { volume }),
+  return buttons(Object.entries(labels).map(([name, text]) => action(text, name, { volume })));
+}
+
+/** @type {(id: { id: string, name: string }) => Element} */
+const trashActions = (id) =>
+  buttons(action("Restore", "trash-restore", { id }), action("Purge", "trash-purge", { id }));
+
+/** @type {(limits: Limits) => string} */
+function limitsText(limits) {
+  const parts = [
+    limits.read_iops > 0 && `${whole(limits.read_iops)} read IOPS`,
+    limits.write_iops > 0 && `${whole(limits.write_iops)} write IOPS`,
+    limits.read_bytes_per_second > 0 && `${speed(limits.read_bytes_per_second)} read`,
+    limits.write_bytes_per_second > 0 && `${speed(limits.write_bytes_per_second)} written`,
+    limits.burst_seconds > 1 && `bursts of ${limits.burst_seconds} s`,
+  ];
+  return parts.filter(Boolean).join(", ") || "None";
+}
+
+/** @type {(volume: Responses["volume"]) => Element} */
+function facts({ settings, labels, ...v }) {
+  /** @type {Record<string, Child>} */
+  const all = {
+    Size: `${bytes(v.size_bytes)} in pool ${v.pool}`,
+    Used: `${bytes(v.used_bytes)} over all replicas`,
+    Replicas: settings && `${settings.replicas}; writes need ${settings.min_replicas}`,
+    Limits: settings && limitsText(settings.limits),
+    Weight: labels["ashlar.io/weight"],
+    "Snapshot limit": labels["ashlar.io/snapshot-space-limit"],
+    Claim: v.claim ?? "None",
+    Pods: v.pods ? v.pods.join(", ") || "None" : "Not reported",
+    "Attached to": v.attached_to.join(", ") || "None",
+  };
+  const items = Object.entries(all).map(
+    ([name, value]) => value && h("div", {}, h("dt", {}, `${name}: `), h("dd", {}, value)),
   );
+  return h("dl", { class: "facts" }, items);
 }
 
 /**
@@ -117,9 +154,9 @@ function volumeActions({ name: volume }) {
 export const volume = {
   async body(subject) {
     const v = await get("volume", { volume: subject });
-    const [{ nodes }, { backups, problem }, events] = await Promise.all([
+    const [{ nodes }, listing, events] = await Promise.all([
       get("nodes"),
-      get("backups").catch((error) => ({ backups: null, problem: message(error) })),
+      getBackups().catch((error) => ({ backups: null, problem: message(error) })),
       get("events", { volume: v.id, limit: EVENTS_MAX }).then(
         (found) => timeline(found),
         (error) => card("Events", soft(message(error))),
@@ -129,29 +166,22 @@ export const volume = {
     const waits = v.waits.map((w) => [w.operation, w.disk ?? "–", lasting(w.seconds), w.waits_for, w.way_out]);
     return [
       card(
-        [`Volume ${v.name}`, v.kind !== "live" && ` (${v.kind})`],
-        h("p", {}, pill(v.health), " ", v.health_reason),
-        h("p", {}, `Claim: ${v.claim ?? "None"}`),
-        h("p", {}, `Pods: ${v.pods ? v.pods.join(", ") || "None" : "Not reported"}`),
-        h("p", {}, `Attached to: ${v.attached_to.join(", ") || "None"}`),
-        h("p", {}, `${bytes(v.size_bytes)} in pool ${v.pool}; ${bytes(v.used_bytes)} used by all replicas`),
-        h("div", { "data-volume-id": v.id }, tags(v.labels)),
+        [`Volume ${v.name}`, v.kind !== "live" && ` (${v.kind})`, " ", pill(v.health)],
+        v.health_reason && h("p", {}, v.health_reason),
+        facts(v),
+        h("div", {}, tags(v.labels)),
         !isGone && volumeActions(v),
-        v.kind === "trashed" && buttons(action("Restore", "trash-restore", { id: v.id })),
+        v.kind === "trashed" && trashActions(v),
       ),
-      table(
-        "Waits for",
-        [["Operation"], ["Disk", "name"], ["For", "number"], ["Cause", "name"], ["What ends it", "name"]],
-        waits,
-        "Nothing.",
-      ),
+      waits.length > 0 &&
+        table(
+          "Waits for",
+          [["Operation"], ["Disk", "name"], ["For", "number"], ["Cause", "name"], ["What ends it", "name"]],
+          waits,
+          "",
+        ),
+      await restorePoints(v, listing, !isGone),
       replicaPicture(v, nodes),
-      snapshotTable("Snapshots, newest first", v.snapshots, !isGone),
-      backupTable(
-        { backups: backups?.filter((backup) => backup.volume_id === v.id) ?? null, problem },
-        "None among the newest 500.",
-        isGone ? undefined : v.name,
-      ),
       events,
     ];
   },
@@ -169,11 +199,12 @@ export const trash = {
       bytes(v.used_bytes),
       date(v.deleted_unix_ms),
       date(v.expires_unix_ms),
-      action("Restore", "trash-restore", { id: v.id }),
+      trashActions(v),
     ]);
     const title =
       found.total > rows.length ? `Trash, newest ${rows.length} of ${whole(found.total)}` : "Trash, newest first";
     return [
+      rows.length > 0 && buttons(action("Empty the trash", "trash-empty")),
       table(
         title,
         [

@@ -1,13 +1,13 @@
 // Elements that several views use.
 
-/** @import { Child, Column, Values } from "./types.js" */
+/** @import { Child, Column, Given, Values } from "./types.js" */
 import { h, input } from "./dom.js";
 import { bytes, percent, stateLabel } from "./format.js";
 
 const TYPING_MS = 250;
 const TONES = Object.entries({
   good: "ok alive in_sync in_use OK ready done mirroring ended",
-  warn: "degraded rebuilding cordoned draining stale warning skipped paused initial-sync handing-over handed-over resyncing unknown",
+  warn: "degraded rebuilding cordoned draining stale warning skipped cancelled paused initial-sync handing-over handed-over resyncing unknown",
   bad: "silent waiting failed critical impaired unavailable offline split-brain ongoing",
 });
 
@@ -43,16 +43,14 @@ export const pre = (text) =>
   );
 
 /**
- * A button that opens an action's form. `given` values are fixed, and `defaults` can be edited.
- * @type {(text: string, action: string, given?: Values, defaults?: Values) => Element}
+ * A button that opens an action's form on the `given` objects.
+ * @type {(text: string, action: string, given?: Given) => Element}
  */
-export function action(text, action, given = {}, defaults = {}) {
-  const data = {
-    "data-action": action,
-    "data-given": JSON.stringify(given),
-    "data-defaults": JSON.stringify(defaults),
-  };
-  return h("button", { type: "button", "aria-label": [text, ...Object.values(given)].join(" "), ...data }, text);
+export function action(text, action, given = {}) {
+  const named = Object.entries(given).map(([field, { id, name }]) => [field, { id, name }]);
+  const data = { "data-action": action, "data-given": JSON.stringify(Object.fromEntries(named)) };
+  const label = [text, ...Object.values(given).map(({ name }) => name)].join(" ");
+  return h("button", { type: "button", "aria-label": label, ...data }, text);
 }
 
 /** @type {(caption: string, columns: Column[], rows: Child[][], none: string) => Element} */

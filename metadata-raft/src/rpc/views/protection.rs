@@ -1,6 +1,7 @@
 //! `v1/snapshots`, `v1/schedules`, `v1/backups` and `v1/mirrors`.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
@@ -28,17 +29,36 @@ struct SnapshotsQuery {
     filter: Option<String>,
 }
 
-/// The newest snapshots whose name or volume name contains the filter.
-pub(super) fn snapshots(view: &View<'_>, query: &str) -> Result<view::Snapshots, Status> {
+/// `view::Snapshots`, with the longer rows.
+#[derive(serde::Serialize)]
+pub(super) struct Snapshots {
+    total: u64,
+    snapshots: Vec<SnapshotRow>,
+}
+
+/// A snapshot with the fields that its released Rust type lacks.
+#[derive(serde::Serialize)]
+pub(super) struct SnapshotRow {
+    #[serde(flatten)]
+    snapshot: view::Snapshot,
+    volume_id: String,
+    /// The number of volumes that inherit from it.
+    clones: usize,
+    labels: BTreeMap<String, String>,
+}
+
+/// The newest snapshots whose name or volume name contains the filter, or whose id it is.
+pub(super) fn snapshots(view: &View<'_>, query: &str) -> Result<Snapshots, Status> {
     let state = view.state;
     let SnapshotsQuery { filter } = query::parse(query)?;
     let filter = filter.unwrap_or_default().to_lowercase();
     let volume = |s: &Snapshot| state.volume(s.volume).map_or("", |v| v.name.as_str());
     let mut found: Vec<_> = state.snapshots().iter().collect();
     found.retain(|s| s.is_listed());
-    found.retain(|s| s.name.contains(&filter) || volume(s).contains(&filter));
+    let id = filter.parse().ok();
+    found.retain(|s| Some(s.id) == id || s.name.contains(&filter) || volume(s).contains(&filter));
     found.sort_by_key(|s| Reverse((s.created_unix_ms, s.id)));
-    Ok(view::Snapshots {
+    Ok(Snapshots {
         total: found.len() as u64,
         snapshots: found
             .iter()
@@ -48,8 +68,8 @@ pub(super) fn snapshots(view: &View<'_>, query: &str) -> Result<view::Snapshots,
     })
 }
 
-pub(super) fn snapshot(view: &View<'_>, s: &Snapshot) -> view::Snapshot {
-    view::Snapshot {
+pub(super) fn snapshot(view: &View<'_>, s: &Snapshot) -> SnapshotRow {
+    let snapshot = view::Snapshot {
         id: s.id.to_string(),
         name: s.name.clone(),
         volume: (view.state.volume(s.volume).map(|v| v.name.clone())).unwrap_or_default(),
@@ -63,14 +83,38 @@ pub(super) fn snapshot(view: &View<'_>, s: &Snapshot) -> view::Snapshot {
         }
         .to_owned(),
         group: s.group.as_ref().map(|group| group.name.clone()),
+    };
+    SnapshotRow {
+        snapshot,
+        volume_id: s.volume.to_string(),
+        clones: view.state.clones_of(s.volume, Some(s.number)).count(),
+        labels: s.labels.clone(),
     }
 }
 
+/// `view::Schedules`, with the longer rows.
+#[derive(serde::Serialize)]
+pub(super) struct Schedules {
+    schedules: Vec<ScheduleRow>,
+}
+
+/// A schedule with the fields that its released Rust type lacks.
+#[derive(serde::Serialize)]
+struct ScheduleRow {
+    #[serde(flatten)]
+    schedule: view::Schedule,
+    id: String,
+}
+
 /// All schedules, by name.
-pub(super) fn schedules(state: &State) -> view::Schedules {
-    let mut schedules: Vec<_> = state.schedules().iter().map(|s| row(state, s)).collect();
-    schedules.sort_by(|a, b| a.name.cmp(&b.name));
-    view::Schedules { schedules }
+pub(super) fn schedules(state: &State) -> Schedules {
+    let rows = state.schedules().iter().map(|s| ScheduleRow {
+        schedule: row(state, s),
+        id: uuid::Uuid::from_bytes(s.id.0).to_string(),
+    });
+    let mut schedules: Vec<_> = rows.collect();
+    schedules.sort_by(|a, b| a.schedule.name.cmp(&b.schedule.name));
+    Schedules { schedules }
 }
 
 fn row(state: &State, schedule: &Schedule) -> view::Schedule {
@@ -120,6 +164,7 @@ struct Backup {
     #[serde(flatten)]
     backup: view::Backup,
     volume_id: String,
+    snapshot_id: String,
     /// The volume is not in this cluster, so one with its name is another.
     volume_gone: bool,
 }
@@ -151,6 +196,9 @@ pub(super) fn backups(cx: &Context) -> Result<Backups, Status> {
         let volume = VolumeId::from_slice(&backup.volume_id).unwrap_or_default();
         Backup {
             volume_id: volume.to_string(),
+            snapshot_id: uuid::Uuid::from_slice(&backup.snapshot_id)
+                .unwrap_or_default()
+                .to_string(),
             volume_gone: state.volume(volume).is_none_or(|volume| volume.hidden),
             backup: view::Backup {
                 id: uuid::Uuid::from_slice(&backup.backup_id)

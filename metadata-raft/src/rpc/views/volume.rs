@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::time::Instant;
 
 use ashlar_proto::ids::SnapshotId;
+use ashlar_proto::limits::Limits;
 use serde::Serialize;
 use tonic::Status;
 
@@ -11,7 +12,6 @@ use super::volumes::{self, Row};
 use super::{Scene, explain, protection, with_scene};
 use crate::context::Context;
 use crate::dashboard::explain::Wait;
-use crate::dashboard::view;
 use crate::health::volume_health;
 
 /// Deleted volumes that are listed.
@@ -27,7 +27,17 @@ pub(super) struct Detail {
     /// `None` if no operator reports them.
     pods: Option<Vec<String>>,
     /// The newest first.
-    snapshots: Vec<view::Snapshot>,
+    snapshots: Vec<protection::SnapshotRow>,
+    settings: Settings,
+}
+
+#[derive(Serialize)]
+struct Settings {
+    replicas: u8,
+    min_replicas: u8,
+    limits: Limits,
+    /// Of its pool; 0 without a trash.
+    trash_retention_seconds: u64,
 }
 
 pub(super) fn detail(cx: &Context, query: &str) -> Result<Detail, Status> {
@@ -50,6 +60,12 @@ pub(super) fn detail(cx: &Context, query: &str) -> Result<Detail, Status> {
             waits: explained.waits,
             pods,
             snapshots: rows.collect(),
+            settings: Settings {
+                replicas: volume.replicas,
+                min_replicas: volume.min_replicas,
+                limits: scene.state.limits(volume.id),
+                trash_retention_seconds: scene.state.trash_retention(volume.pool),
+            },
         }
     }))
 }

@@ -60,6 +60,17 @@ fn every_action_runs_and_is_refused_by_keyboard_on_a_phone() {
 }
 
 #[test]
+fn space_is_freed_tasks_are_cancelled_and_stale_forms_are_refused() {
+    let Some(python) = python() else { return };
+    let cluster = Cluster::up(ClusterSpec {
+        members: 1,
+        ..ClusterSpec::default()
+    });
+    cluster.wait_feature_level();
+    play(&python, &cluster, "cleanup.py", &[]);
+}
+
+#[test]
 fn a_thousand_volumes_are_paged_found_and_acted_on() {
     let Some(python) = python() else { return };
     let spec = ClusterSpec {
