@@ -19,7 +19,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 /// What this release speaks.
-pub const LEVEL: u32 = 9;
+pub const LEVEL: u32 = 10;
 /// Of clusters and programs that say none.
 pub const FIRST: u32 = 1;
 /// This release, for people.
