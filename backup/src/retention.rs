@@ -1,16 +1,34 @@
-//! Backup retention: a schedule keeps its newest backups of each volume.
+//! Backup retention: the order of a schedule's backups, and the deletion of the expired ones (J15).
 //!
 //! Invariants:
 //! - Retention never deletes the backup just created, or a newer one, whatever the clocks say.
 //! - One wrong clock cannot make a backup count as older than it is.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_proto::unstable::backup_order::Point;
+use ashlar_proto::unstable::retention::{self, Rule};
 use uuid::Uuid;
 
 use crate::repository::writer;
 use crate::{BackupError, Manifest, Repository, Result, gc};
+
+/// What must stay of a schedule's backups.
+pub(crate) struct Kept {
+    pub rule: Rule,
+    /// The backups that are being restored.
+    pub in_use: BTreeSet<Uuid>,
+}
+
+impl Kept {
+    pub fn newest(keep: u32) -> Self {
+        Self {
+            rule: Rule::count(keep),
+            in_use: BTreeSet::new(),
+        }
+    }
+}
 
 /// Deletes the backups of `newest`'s volume by `schedule`, except the newest `keep`. Returns whether
 /// any was deleted.
@@ -23,8 +41,18 @@ pub async fn apply(
     schedule: &str,
     keep: u32,
 ) -> Result<bool> {
+    delete_expired(repository, newest, schedule, &Kept::newest(keep)).await
+}
+
+/// Like [`apply`], for any rule.
+pub(crate) async fn delete_expired(
+    repository: &Repository,
+    newest: &Manifest,
+    schedule: &str,
+    kept: &Kept,
+) -> Result<bool> {
     let backups = repository.backups_of(newest.origin.volume_id).await?;
-    let expired = expired(&backups, newest, schedule, keep);
+    let expired = expired(&backups, newest, schedule, kept);
     for manifest in &expired {
         writer::delete(repository, &manifest.object_name()).await?;
     }
@@ -55,14 +83,13 @@ pub async fn reclaim_space(repository: &Repository) -> Result<()> {
     Ok(())
 }
 
-/// The backups that have at least `keep` provably newer ones, up to `newest`. One that appears
-/// newer than `newest` is kept and does not count: it comes from a concurrent run, which applies
-/// the same rule, or from a clock that was ahead.
+/// The expired backups, oldest first. One that appears newer than `newest` is kept and does not
+/// count: it comes from a concurrent run, which applies the same rule, or from a clock that was ahead.
 fn expired<'a>(
     backups: &'a [Manifest],
     newest: &Manifest,
     schedule: &str,
-    keep: u32,
+    kept: &Kept,
 ) -> Vec<&'a Manifest> {
     let history = History::new(backups.iter().chain([newest]));
     let older: Vec<_> = backups
@@ -73,10 +100,22 @@ fn expired<'a>(
         .filter(|m| history.is_newer(newest, m))
         .collect();
     let newer = |m: &Manifest| 1 + older.iter().filter(|o| history.is_newer(o, m)).count();
-    let mut expired = older.clone();
-    expired.retain(|m| newer(m) >= keep as usize);
-    expired.sort_by_key(|m| (m.finished_unix_ms, m.backup_id));
-    expired
+    let mut ordered = Vec::from_iter(older.iter().map(|m| (newer(m), *m)));
+    ordered.sort_by_key(|(newer, m)| (Reverse(*newer), m.origin.snapshot_unix_ms, m.backup_id));
+    let point = |m: &Manifest, is_in_use| retention::Point {
+        taken_unix_ms: m.origin.snapshot_unix_ms,
+        is_in_use,
+    };
+    // The order is partial, so a backup also stays until enough others are provably newer.
+    let points = ordered.iter().map(|(newer, m)| {
+        point(
+            m,
+            *newer < kept.rule.keep as usize || kept.in_use.contains(&m.backup_id),
+        )
+    });
+    let points = Vec::from_iter(points.chain([point(newest, false)]));
+    let expired = retention::expired(&kept.rule, &points, 0).into_iter();
+    expired.map(|at| ordered[at].1).collect()
 }
 
 /// For each backup, its base, the base of that, and so on, as far as they are known; and
@@ -151,13 +190,22 @@ mod tests {
             found.iter().map(|m| m.backup_id.as_u128()).collect()
         };
         let all = [made(1, 10), made(2, 20), made(3, 30)];
-        assert_eq!(ids(expired(&all, &all[2], "nightly", 2)), [1]);
-        assert_eq!(ids(expired(&all, &all[2], "nightly", 1)), [1, 2]);
-        assert!(expired(&all, &all[2], "nightly", 4).is_empty());
-        assert!(expired(&all, &all[2], "hourly", 1).is_empty());
+        assert_eq!(
+            ids(expired(&all, &all[2], "nightly", &Kept::newest(2))),
+            [1]
+        );
+        assert_eq!(
+            ids(expired(&all, &all[2], "nightly", &Kept::newest(1))),
+            [1, 2]
+        );
+        assert!(expired(&all, &all[2], "nightly", &Kept::newest(4)).is_empty());
+        assert!(expired(&all, &all[2], "hourly", &Kept::newest(1)).is_empty());
         // The clock was ahead when the third was made, and was set right.
         let all = [made(1, 10), made(4, 25), made(3, 30)];
-        assert_eq!(ids(expired(&all, &all[1], "nightly", 1)), [1]);
+        assert_eq!(
+            ids(expired(&all, &all[1], "nightly", &Kept::newest(1))),
+            [1]
+        );
     }
 
     #[test]
@@ -167,7 +215,29 @@ mod tests {
             let label = ashlar_proto::unstable::backup_order::NUMBER_LABEL.to_owned();
             (backup.origin.labels).insert(label, format!("{}:{number}:0", Uuid::nil()));
         }
-        assert_eq!(expired(&all, &all[2], "nightly", 2), [&all[0]]);
+        assert_eq!(
+            expired(&all, &all[2], "nightly", &Kept::newest(2)),
+            [&all[0]]
+        );
+    }
+
+    #[test]
+    fn ages_go_by_snapshot_times_and_spare_a_backup_in_use() {
+        const HOUR_MS: u64 = 3_600_000;
+        // Two a day, all uploaded at the same time.
+        let all = Vec::from_iter((0..10).map(|n| {
+            let mut backup = made(n, 1);
+            backup.origin.snapshot_unix_ms = n as u64 * 12 * HOUR_MS;
+            backup
+        }));
+        let mut kept = Kept::newest(1);
+        kept.rule.keep_for = "daily=2d".parse().expect("a rule");
+        kept.in_use.insert(all[1].backup_id);
+        let found = expired(&all, &all[9], "nightly", &kept).into_iter();
+        let ids = Vec::from_iter(found.map(|m| m.backup_id.as_u128()));
+        assert_eq!(ids, [0, 2, 3, 5, 7]);
+        // The job of an older worker.
+        assert!(expired(&all, &all[9], "nightly", &Kept::newest(u32::MAX)).is_empty());
     }
 
     #[test]
@@ -181,7 +251,7 @@ mod tests {
             backup.origin.snapshot_unix_ms = n as u64;
         }
         let ids = |all: &[Manifest; 4]| -> Vec<u128> {
-            let found = expired(all, &all[3], "nightly", 2);
+            let found = expired(all, &all[3], "nightly", &Kept::newest(2));
             found.iter().map(|m| m.backup_id.as_u128()).collect()
         };
         assert_eq!(ids(&incremental), [1, 2]);

@@ -73,6 +73,15 @@ impl Times {
         unix_ms(&self.cron.find_previous_occurrence(&now, true).ok()?)
     }
 
+    /// The shortest time between two of the next due times, or 0 if there is one at most.
+    pub(crate) fn shortest_gap_ms(&self, after_unix_ms: u64) -> u64 {
+        const SAMPLES: usize = 32;
+        let times = std::iter::successors(self.next(after_unix_ms), |at| self.next(*at));
+        let times = Vec::from_iter(times.take(SAMPLES));
+        let gaps = times.windows(2).map(|pair| pair[1].saturating_sub(pair[0]));
+        gaps.min().unwrap_or(0)
+    }
+
     /// The start of the minute. Due times are whole minutes, so searches can start there.
     fn minute(&self, unix_ms: u64) -> Option<Zoned> {
         let seconds = i64::try_from(unix_ms / 60_000 * 60).ok()?;

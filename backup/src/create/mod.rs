@@ -22,6 +22,7 @@ use self::source::SnapshotSource;
 use crate::cluster::{Cluster, wait_open};
 use crate::failure::{Failure, FailureKind as Kind, Result};
 use crate::repository::writer::{self, Plan};
+use crate::retention::Kept;
 use crate::{BackupError, Compression, Manifest, Progress, Repository, retention};
 
 /// How long a fully uploaded backup waits for the metadata cluster before it fails.
@@ -131,7 +132,8 @@ impl Backup<'_> {
             tracing::warn!("cannot delete the snapshots of deleted volumes: {error}");
         }
         if let (Some(schedule), Some(keep)) = (&self.options.schedule, self.options.keep) {
-            failures.extend(expire(repository, &created, schedule, keep).await.err());
+            let kept = Kept::newest(keep);
+            failures.extend(expire(repository, &created, schedule, &kept).await.err());
         }
         let failure = failures.into_iter().reduce(|all, next| Failure {
             message: format!("{all}; {next}"),
@@ -208,11 +210,11 @@ pub(crate) async fn expire(
     repository: &Repository,
     created: &[Created],
     schedule: &str,
-    keep: u32,
+    kept: &Kept,
 ) -> Result<()> {
     let (mut result, mut has_garbage) = (Ok(()), false);
     for Created { manifest, .. } in created {
-        match retention::apply(repository, manifest, schedule, keep).await {
+        match retention::delete_expired(repository, manifest, schedule, kept).await {
             Ok(has_deleted) => has_garbage |= has_deleted,
             Err(error) => {
                 let id = manifest.backup_id;

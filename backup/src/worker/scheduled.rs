@@ -8,12 +8,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::control::ListRetentionsRequest;
+use ashlar_proto::unstable::control::schedules_client::SchedulesClient;
+use ashlar_proto::unstable::retention::{LEVEL, Rule};
+use uuid::Uuid;
 
 use super::task::Found;
+use crate::cluster::call_failure;
 use crate::create::{Backup, Created, Options, Subject, expire};
 use crate::failure::{Failure, FailureKind as Kind, Result};
 use crate::repository::manifest::parse_object_name;
 use crate::repository::{now_unix_ms, writer};
+use crate::retention::Kept;
 use crate::verify::{Report, Share, mark_suspects, verify_share};
 use crate::{Cluster, Progress, Repository, Silent};
 
@@ -127,7 +133,49 @@ impl Run<'_> {
     }
 
     async fn expire(&self, created: &[Created]) -> Result<()> {
-        expire(&self.repository, created, &self.job.schedule, self.job.keep).await
+        let kept = (self.kept().await)
+            .map_err(|error| error.context("the backups are complete, but retention failed"))?;
+        match kept {
+            Some(kept) => expire(&self.repository, created, &self.job.schedule, &kept).await,
+            None => Ok(()),
+        }
+    }
+
+    /// The schedule's current rule (J15), or `None` if all backups must stay.
+    async fn kept(&self) -> Result<Option<Kept>> {
+        const OPERATION: &str = "read the schedule's retention";
+        if self.cluster.feature_level().await? < LEVEL {
+            return Ok(Some(Kept::newest(self.job.keep)));
+        }
+        let schedule_id = self.job.id.clone().unwrap_or_default().schedule_id;
+        let request = ListRetentionsRequest { schedule_id };
+        let send = |channel| {
+            let request = request.clone();
+            async move { SchedulesClient::new(channel).list_retentions(request).await }
+        };
+        let response = self.cluster.call_any_service(OPERATION, send).await;
+        let response = response.map_err(|error| call_failure(OPERATION, &error))?;
+        if response.is_overwriting {
+            tracing::info!("postponing retention: a restore in place is running");
+            return Ok(None);
+        }
+        // A deleted schedule keeps its backups.
+        let Some(found) = response.retentions.first() else {
+            return Ok(None);
+        };
+        let keep_for = found.keep_for.parse().map_err(|why| {
+            Failure::new(Kind::Other, format!("cannot {OPERATION}: {why}"))
+                .hint("upgrade the backup worker")
+        })?;
+        let in_use = response.backups_in_use.iter();
+        Ok(Some(Kept {
+            rule: Rule {
+                keep: found.keep,
+                keep_for,
+                interval_ms: found.interval_ms,
+            },
+            in_use: in_use.filter_map(|id| Uuid::from_slice(id).ok()).collect(),
+        }))
     }
 
     async fn verify(&self, share: Share) -> Result<Report> {

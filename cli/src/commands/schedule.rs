@@ -8,6 +8,9 @@ use ashlar_platform::input::labels::Labels;
 use ashlar_platform::input::url;
 use ashlar_platform::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::control::schedules_client::SchedulesClient;
+use ashlar_proto::unstable::control::{self, ListRetentionsRequest};
+use ashlar_proto::unstable::retention::{self, KeepFor};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use metadata_raft::dashboard::view::outcome_name;
@@ -66,9 +69,17 @@ pub struct CreateArgs {
     /// Select all volumes labelled NAME=VALUE at run time, as a consistency group (repeatable)
     #[arg(long = "labels", visible_alias = "label", value_parser = Labels::parse)]
     labels: Vec<Labels>,
-    /// Keep this many snapshots or backups per volume
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
-    keep: u32,
+    /// Keep this many of the newest snapshots or backups per volume, whatever their age
+    #[arg(
+        long,
+        value_parser = clap::value_parser!(u32).range(1..),
+        required_unless_present = "keep_for"
+    )]
+    keep: Option<u32>,
+    /// Keep the first snapshot or backup of each period for a time, such as hourly=2d,daily=30d.
+    /// The periods are hourly, daily, weekly, monthly and yearly, in UTC
+    #[arg(long, value_name = "PERIOD=AGE,...")]
+    keep_for: Option<KeepFor>,
     /// Create backups in this repository instead of snapshots: s3://BUCKET/PREFIX or
     /// file:///DIRECTORY. Backup workers take the credentials from their environment
     #[arg(long, value_name = "URL")]
@@ -89,7 +100,7 @@ pub struct UpdateArgs {
     #[arg(
         long,
         value_parser = NonEmptyStringValueParser::new(),
-        required_unless_present_any = ["volume", "labels", "keep"]
+        required_unless_present_any = ["volume", "labels", "keep", "keep_for"]
     )]
     cron: Option<String>,
     /// Select this volume (name or id) instead
@@ -98,9 +109,14 @@ pub struct UpdateArgs {
     /// Select all volumes labelled NAME=VALUE at run time instead (repeatable)
     #[arg(long = "labels", visible_alias = "label", value_parser = Labels::parse)]
     labels: Vec<Labels>,
-    /// Keep this many snapshots or backups per volume; the next run deletes the others
+    /// Keep this many of the newest snapshots or backups per volume; the next run deletes the
+    /// others, except those that --keep-for keeps
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
+    /// Replace the retention by age, such as with hourly=2d,daily=30d. "none" removes it, and
+    /// needs --keep
+    #[arg(long, value_name = "PERIOD=AGE,...")]
+    keep_for: Option<KeepFor>,
 }
 
 #[derive(Serialize)]
@@ -162,6 +178,7 @@ struct ScheduleView {
     volume: Option<String>,
     labels: BTreeMap<String, String>,
     keep: u32,
+    keep_for: Option<String>,
     backup_to: Option<String>,
     key_file: Option<String>,
     paused: bool,
@@ -178,7 +195,7 @@ struct ScheduleView {
 }
 
 impl ScheduleView {
-    fn new(schedule: &pb::Schedule) -> Self {
+    fn new(schedule: &pb::Schedule, ages: &Ages) -> Self {
         let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         Self {
             id: output::id_text(&schedule.schedule_id),
@@ -188,6 +205,7 @@ impl ScheduleView {
             volume: given(&schedule.volume_name),
             labels: schedule.labels.clone().into_iter().collect(),
             keep: schedule.keep,
+            keep_for: ages.get(&schedule.schedule_id).cloned(),
             // A 0.1.0 leader does not redact it.
             backup_to: given(&url::redact(&schedule.backup_url)),
             key_file: given(&schedule.backup_key_file),
@@ -219,6 +237,13 @@ impl ScheduleView {
         }
     }
 
+    fn kept(&self) -> String {
+        match &self.keep_for {
+            Some(ages) => format!("{}, {ages}", self.keep),
+            None => self.keep.to_string(),
+        }
+    }
+
     fn what(&self) -> &str {
         self.backup_to.as_deref().unwrap_or("snapshots")
     }
@@ -232,6 +257,40 @@ impl ScheduleView {
 
     fn is_well(&self) -> bool {
         self.last.as_ref().is_none_or(|run| run.outcome != "failed")
+    }
+}
+
+/// The retention by age of the schedules that have one, by their ids.
+type Ages = BTreeMap<Vec<u8>, String>;
+
+/// An empty `schedule_id` selects all schedules.
+async fn ages(schedule_id: &[u8], context: &mut Context) -> Result<Ages> {
+    if context.metadata.cluster().await?.feature_level < retention::LEVEL {
+        return Ok(Ages::new());
+    }
+    let send = |channel| {
+        let schedule_id = schedule_id.to_vec();
+        let request = ListRetentionsRequest { schedule_id };
+        async move { SchedulesClient::new(channel).list_retentions(request).await }
+    };
+    let operation = "read the retention of the schedules";
+    let response = context.metadata.call_any_service(operation, send).await?;
+    let by_age = (response.retentions.into_iter()).filter(|r| r.keep_for != "none");
+    Ok(by_age.map(|r| (r.schedule_id, r.keep_for)).collect())
+}
+
+async fn view_of(schedule: &pb::Schedule, context: &mut Context) -> Result<ScheduleView> {
+    let ages = ages(&schedule.schedule_id, context).await?;
+    Ok(ScheduleView::new(schedule, &ages))
+}
+
+/// Otherwise the count alone would apply, which is often 1.
+fn check_retention(keep: Option<u32>, keep_for: Option<KeepFor>) -> Result<()> {
+    match keep.is_none() && keep_for.is_some_and(|ages| ages.is_none()) {
+        true => Err(CliError::usage(
+            "--keep-for none needs --keep, because only that many snapshots or backups will stay",
+        )),
+        false => Ok(()),
     }
 }
 
@@ -249,6 +308,7 @@ pub async fn run(command: &ScheduleCommand, context: &mut Context) -> Result<()>
 }
 
 async fn create(args: &CreateArgs, context: &mut Context) -> Result<()> {
+    check_retention(args.keep, args.keep_for)?;
     // It is kept, and shown to everybody: credentials do not belong there.
     if let Some(url) = &args.backup_to {
         storage::parse(url)?;
@@ -276,17 +336,32 @@ async fn create(args: &CreateArgs, context: &mut Context) -> Result<()> {
         cron: args.cron.clone(),
         volume_id,
         labels: Labels::collect(&args.labels),
-        keep: args.keep,
+        keep: args.keep.unwrap_or(1),
         backup_url: args.backup_to.clone().unwrap_or_default(),
         backup_key_file: key_file,
     };
     let doing = format!("create the schedule {:?}", args.name);
-    let made = context
-        .metadata
-        .call(&doing, request, async |mut c, q| c.create_schedule(q).await)
-        .await
-        .map_err(|e| CliError { hint: None, ..e })?;
-    let view = ScheduleView::new(&made);
+    let metadata = &mut context.metadata;
+    let made = match args.keep_for {
+        None => {
+            metadata
+                .call(&doing, request, async |mut c, q| c.create_schedule(q).await)
+                .await
+        }
+        Some(keep_for) => {
+            let send = |channel| {
+                let request = control::CreateScheduleRequest {
+                    request_id: request.request_id.clone(),
+                    base: Some(request.clone()),
+                    keep_for: keep_for.to_string(),
+                };
+                async move { SchedulesClient::new(channel).create_schedule(request).await }
+            };
+            metadata.call_any_service(&doing, send).await
+        }
+    };
+    let made = made.map_err(|e| CliError { hint: None, ..e })?;
+    let view = view_of(&made, context).await?;
     let encryption = match (&args.backup_to, &view.key_file) {
         (None, _) => String::new(),
         (Some(_), Some(file)) => format!("; backups are encrypted with the key in {file}"),
@@ -304,6 +379,7 @@ async fn create(args: &CreateArgs, context: &mut Context) -> Result<()> {
 }
 
 async fn update(args: &UpdateArgs, context: &mut Context) -> Result<()> {
+    check_retention(args.keep, args.keep_for)?;
     let volume_id = match &args.volume {
         Some(name) => context.metadata.volume(name).await?.volume_id,
         None => Vec::new(),
@@ -317,11 +393,26 @@ async fn update(args: &UpdateArgs, context: &mut Context) -> Result<()> {
         keep: args.keep.unwrap_or_default(),
     };
     let doing = format!("change the schedule {:?}", args.schedule);
-    let changed = context
-        .metadata
-        .call(&doing, request, async |mut c, q| c.update_schedule(q).await)
-        .await?;
-    let view = ScheduleView::new(&changed);
+    let metadata = &mut context.metadata;
+    let changed = match args.keep_for {
+        None => {
+            metadata
+                .call(&doing, request, async |mut c, q| c.update_schedule(q).await)
+                .await
+        }
+        Some(keep_for) => {
+            let send = |channel| {
+                let request = control::UpdateScheduleRequest {
+                    request_id: request.request_id.clone(),
+                    base: Some(request.clone()),
+                    keep_for: keep_for.to_string(),
+                };
+                async move { SchedulesClient::new(channel).update_schedule(request).await }
+            };
+            metadata.call_any_service(&doing, send).await
+        }
+    };
+    let view = view_of(&changed?, context).await?;
     let sentence = format!("updated schedule {}; next run: {}", view.name, view.next());
     context.output.done(&view, &sentence)
 }
@@ -336,7 +427,9 @@ async fn found(name: &str, context: &mut Context) -> Result<Vec<ScheduleView>> {
             c.list_schedules(q).await
         })
         .await?;
-    Ok(answer.schedules.iter().map(ScheduleView::new).collect())
+    let ages = ages(&[], context).await?;
+    let views = answer.schedules.iter().map(|s| ScheduleView::new(s, &ages));
+    Ok(views.collect())
 }
 
 async fn list(context: &mut Context) -> Result<()> {
@@ -360,7 +453,7 @@ async fn list(context: &mut Context) -> Result<()> {
             cell(&s.cron),
             cell(s.target()),
             cell(s.what()),
-            cell(s.keep),
+            cell(s.kept()),
             health(last, s.is_well()),
             cell(s.next()),
         ]
@@ -383,7 +476,7 @@ async fn show(name: &str, context: &mut Context) -> Result<()> {
             "Key file",
             view.key_file.clone().unwrap_or_else(|| "-".to_owned()),
         ),
-        ("Keep", view.keep.to_string()),
+        ("Keep", view.kept()),
         ("Created", output::time(view.created_unix_ms)),
         ("Next", view.next()),
         ("Last", text(&view.last)),
@@ -444,7 +537,7 @@ async fn pause(name: &str, paused: bool, context: &mut Context) -> Result<()> {
         .metadata
         .call(&doing, request, async |mut c, q| c.pause_schedule(q).await)
         .await?;
-    let view = ScheduleView::new(&changed);
+    let view = view_of(&changed, context).await?;
     let sentence = if paused {
         format!("schedule {name} is paused")
     } else {

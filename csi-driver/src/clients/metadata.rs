@@ -4,6 +4,7 @@
 //! - All attempts of a request carry the same request id, so it is applied once.
 //! - A request fails with `UNAVAILABLE` well before the sidecars time out (60 s or more).
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,8 +17,11 @@ use ashlar_platform::unstable::call_any_service;
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::rpc::metadata::metadata_client::MetadataClient;
+use ashlar_proto::unstable::control::schedules_client::SchedulesClient;
 use ashlar_proto::unstable::control::shares_client::SharesClient;
-use ashlar_proto::unstable::control::{ReportUnservedSharesRequest, UnservedShare};
+use ashlar_proto::unstable::control::{
+    ModifyVolumeRequest, ReportUnservedSharesRequest, UnservedShare,
+};
 use ashlar_proto::weight::Weight;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
@@ -135,6 +139,29 @@ impl Metadata {
         }
         tracing::info!(volume = volume.name, ?attributes, "volume modified");
         Ok(volume)
+    }
+
+    /// Like [`Self::modify`], and replaces the labels of class schedules in the same command.
+    pub(crate) async fn reschedule(
+        &self,
+        volume: &pb::Volume,
+        attributes: &Attributes,
+        schedules: HashMap<String, String>,
+    ) -> Result<()> {
+        let request = ModifyVolumeRequest {
+            request_id: request_id(),
+            base: Some(attributes.modify(Vec::new(), volume)),
+            schedules,
+        };
+        let send = |channel| {
+            let request = carry(request.clone());
+            async move { SchedulesClient::new(channel).modify_volume(request).await }
+        };
+        let doing = format!("change the schedules of volume {}", volume.name);
+        let result = call_any_service(&self.0, &RETRY, &doing, send).await;
+        result.map_err(|e| self.error(&doing, e))?;
+        tracing::info!(volume = volume.name, ?attributes, ?request.schedules, "volume modified");
+        Ok(())
     }
 
     /// Gives a node the right to attach a volume.

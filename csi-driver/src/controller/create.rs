@@ -26,7 +26,7 @@ use crate::params::attributes_class::Attributes;
 use crate::params::restore::Policy;
 use crate::params::storage_class::{NAME_LABEL, Parameters};
 use crate::params::validate::{Access, Capability, Mode, Range};
-use crate::params::{topology, validate, volume_id};
+use crate::params::{schedules, topology, validate, volume_id};
 use crate::rpc;
 use crate::rwx;
 
@@ -63,6 +63,13 @@ impl Wish {
         validate::map("mutable_parameters", &request.mutable_parameters)?;
         let attributes = Attributes::parse(&request.mutable_parameters)?;
         let mut parameters = Parameters::parse(&request.parameters)?;
+        let namespace = schedules::namespace(&request.parameters);
+        for (label, value) in schedules::overrides(&request.mutable_parameters, namespace)? {
+            match value.is_empty() {
+                true => parameters.origin.remove(&label),
+                false => parameters.origin.insert(label, value),
+            };
+        }
         // A class may be for claims of both sorts: what counts is how this one is to be used.
         let is_shared = capabilities.iter().any(rwx::controller::is_share);
         parameters.share_server = is_shared.then(|| parameters.share_server.unwrap_or_default());

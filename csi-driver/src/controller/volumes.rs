@@ -10,8 +10,8 @@ use super::{ControllerService, csi_volume, published_nodes};
 use crate::error::{Error, Result};
 use crate::params::attributes_class::Attributes;
 use crate::params::storage_class::{Parameters, context_of_labels};
-use crate::params::validate;
 use crate::params::volume_id::STRING_BYTES_MAX;
+use crate::params::{schedules, validate};
 use crate::rpc;
 use crate::rwx;
 
@@ -156,7 +156,11 @@ impl ControllerService {
         let modify = async move {
             let volume = metadata.require(&csi_id).await?;
             let attributes = Attributes::parse(&request.mutable_parameters)?;
-            metadata.modify(volume, &attributes).await?;
+            let schedules = schedules::changes(&request.mutable_parameters, &volume)?;
+            match schedules.is_empty() {
+                true => drop(metadata.modify(volume, &attributes).await?),
+                false => metadata.reschedule(&volume, &attributes, schedules).await?,
+            }
             Ok(rpc::ControllerModifyVolumeResponse {})
         };
         self.locks.run(id, modify).await

@@ -15,6 +15,7 @@ use ashlar_proto::unstable::settings;
 use ashlar_proto::weight::Weight;
 
 use crate::error::{Error, Result};
+use crate::params::schedules;
 
 /// The parameters, for messages.
 pub const ACCEPTED: &str = "replicas (1 to 5), minReplicas (1 to replicas), placement (spread, local or pinned), readIops \
@@ -54,17 +55,20 @@ pub struct Attributes {
 }
 
 impl Attributes {
-    /// Reads the parameters of a VolumeAttributesClass.
+    /// Reads the parameters of a VolumeAttributesClass. Those of schedules are only checked.
     pub fn parse(map: &HashMap<String, String>) -> Result<Self> {
         const FIELD: &str = "mutable_parameters";
         let mut attributes = Self::default();
         // In order, so that the same mistake gives the same message.
         for (key, value) in map.iter().collect::<BTreeMap<_, _>>() {
-            if !attributes.set(FIELD, key, value)? {
+            if !attributes.set(FIELD, key, value)? && !schedules::is_key(key) {
                 let shown: String = key.chars().take(64).collect();
                 return Err(Error::invalid(
                     format!("{FIELD}[{shown}]"),
-                    format!("unknown parameter; accepted: {ACCEPTED}"),
+                    format!(
+                        "unknown parameter; accepted: {ACCEPTED}, {}",
+                        schedules::ACCEPTED
+                    ),
                 ));
             }
         }
@@ -75,6 +79,7 @@ impl Attributes {
                  PersistentVolume is immutable",
             ));
         }
+        schedules::overrides(map, "")?;
         attributes.check(FIELD)?;
         Ok(attributes)
     }

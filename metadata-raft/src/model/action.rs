@@ -10,13 +10,14 @@
 use ashlar_proto::ids::{ClientId, Epoch, PoolId, SnapshotId, VolumeId};
 use ashlar_proto::limits::Limits;
 use ashlar_proto::placement::Placement;
+use ashlar_proto::unstable::retention::KeepFor;
 use serde::{Deserialize, Serialize};
 
 use super::events::Observation;
 use super::lock::AcquireLock;
 use super::{
     Answer, CloneVolume, CreateVolume, Feature, ModifyVolume, Operation, Parent, Response,
-    Settings, State, ZoneSpread,
+    Schedule, Settings, State, UpdateSchedule, ZoneSpread,
 };
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -65,6 +66,8 @@ pub(crate) enum Action {
     },
     /// Changes nothing, but stops a member of 0.4.0 (U5).
     MarkLevel,
+    CreateSchedule(Box<Schedule>, KeepFor),
+    UpdateSchedule(UpdateSchedule, KeepFor),
 }
 
 /// What a new volume starts with.
@@ -77,11 +80,16 @@ pub(crate) enum Content {
 }
 
 /// The changes that `ModifyVolume` has no field for. `None` keeps a setting.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Changes {
     pub placement: Option<Placement>,
     pub weight: Option<u32>,
+    /// The label of a class schedule (J10). An empty value removes it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup_schedule: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot_schedule: Option<String>,
 }
 
 impl Action {
@@ -100,6 +108,8 @@ impl Action {
                 Changes {
                     placement: _,
                     weight: _,
+                    backup_schedule: None,
+                    snapshot_schedule: None,
                 },
             )
             | Self::Detach {
@@ -107,6 +117,9 @@ impl Action {
                 client: _,
                 evicted_grant: _,
             } => extensions,
+            Self::Modify(..) | Self::CreateSchedule(_, _) | Self::UpdateSchedule(_, _) => {
+                Feature::Retention.level()
+            }
             Self::CutParent {
                 volume: _,
                 parent: _,
@@ -149,6 +162,8 @@ impl Action {
             Self::AcquireLock(_) => 208,
             Self::DiscardLocked { .. } => 209,
             Self::MarkLevel => 210,
+            Self::CreateSchedule(..) => 211,
+            Self::UpdateSchedule(..) => 212,
         }
     }
 
@@ -173,7 +188,7 @@ impl Action {
                     Content::Clone(clone) => state.clone_volume(clone, settings),
                 }
             }
-            Self::Modify(modify, changes) => state.modify_volume(modify, *changes),
+            Self::Modify(modify, changes) => state.modify_volume(modify, changes),
             Self::Detach {
                 volume,
                 client,
@@ -203,6 +218,10 @@ impl Action {
                 state.discard_locked(*volume, *lock_epoch)
             }
             Self::MarkLevel => Ok(Answer::Done),
+            Self::CreateSchedule(schedule, keep_for) => state.create_schedule(schedule, *keep_for),
+            Self::UpdateSchedule(update, keep_for) => {
+                state.update_schedule(update, Some(*keep_for))
+            }
         }
     }
 
@@ -236,6 +255,8 @@ impl Action {
             | Self::RecordEvents(_)
             | Self::AcquireLock(_)
             | Self::DiscardLocked { .. }
+            | Self::CreateSchedule(..)
+            | Self::UpdateSchedule(..)
             | Self::MarkLevel => {
                 return None;
             }
@@ -255,8 +276,16 @@ impl Action {
             settings: limits.into(),
             must_be_new,
         };
-        let modify =
-            |modify, placement, weight| Self::Modify(modify, Changes { placement, weight });
+        let modify = |modify, placement, weight| {
+            Self::Modify(
+                modify,
+                Changes {
+                    placement,
+                    weight,
+                    ..Changes::default()
+                },
+            )
+        };
         let none = Limits::default();
         Some(match operation.clone() {
             Operation::CreateVolume(new) => create(Content::Empty(new), none, false),

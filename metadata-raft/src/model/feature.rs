@@ -2,8 +2,8 @@
 //!
 //! Invariant: a released level never changes, because members of two releases apply one log.
 
-use ashlar_proto::unstable::lock;
 use ashlar_proto::unstable::upgrade::FINISH_UPGRADE;
+use ashlar_proto::unstable::{lock, retention};
 use ashlar_proto::{backup_request, class_schedule, floor, scrub};
 
 use super::{Refusal, State};
@@ -58,6 +58,8 @@ pub(crate) enum Feature {
     LockOwners,
     /// The disks of one device are one failure domain.
     Devices,
+    /// Retention by age, and changes of a volume's class schedules.
+    Retention,
 }
 
 impl Feature {
@@ -87,6 +89,7 @@ impl Feature {
             Self::Devices => 9,
             // The protocol crate publishes these.
             Self::LockOwners => lock::LEVEL,
+            Self::Retention => retention::LEVEL,
             Self::Floors => floor::LEVEL,
             Self::BackupRequests => backup_request::LEVEL,
             Self::ClassSchedules => class_schedule::LEVEL,

@@ -84,6 +84,7 @@ impl State {
             garbage: self.garbage.clone(),
             answers: self.answers.clone(),
             schedules: self.schedules.clone(),
+            keep_for: self.keep_for.clone(),
             verifications: self.verifications.clone(),
             tickets: self.tickets.clone(),
             level: self.level.clone(),
@@ -219,6 +220,9 @@ impl State {
             let json = serde_json::to_string(settings).map_err(io::Error::from)?;
             put(Record::PoolSettings(*pool, json))?;
         }
+        for (schedule, keep_for) in &self.keep_for {
+            put(Record::KeepFor(*schedule, *keep_for))?;
+        }
         for event in self.events.iter() {
             let json = serde_json::to_string(event).map_err(io::Error::from)?;
             put(Record::Event(json))?;
@@ -347,6 +351,7 @@ impl State {
             }
             Record::Followed(volume, peer) => drop(self.mirrors.followed.insert(volume, peer)),
             Record::Verification(id, found) => drop(self.verifications.insert(id, found)),
+            Record::KeepFor(id, keep_for) => self.set_keep_for(id, keep_for),
             Record::Orphaned(disk) => drop(self.departures.orphaned.insert(disk)),
             Record::Whole(volume, json) => self.put_record(volume, decode_whole(&json)?),
             Record::PoolSettings(pool, json) => {

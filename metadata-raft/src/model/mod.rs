@@ -29,6 +29,7 @@ mod pool_settings;
 mod rebuilt;
 pub mod recovery;
 mod refusal;
+mod retention;
 mod schedule;
 mod scrub;
 mod snapshot;
@@ -50,6 +51,7 @@ use std::sync::Arc;
 use ashlar_platform::planted::{PlantedBug, planted};
 use ashlar_proto::ids::{ClusterId, DiskId, Epoch, NodeId, PoolId, VolumeId};
 use ashlar_proto::unstable::device;
+use ashlar_proto::unstable::retention::KeepFor;
 
 pub(crate) use self::action::{Action, Changes, Content};
 pub use self::apply::apply;
@@ -128,6 +130,7 @@ pub struct State {
     garbage: BTreeMap<(DiskId, VolumeId), Epoch>,
     answers: RecentAnswers,
     schedules: Schedules,
+    keep_for: BTreeMap<ScheduleId, KeepFor>,
     verifications: BTreeMap<ScheduleId, Verification>,
     departures: departure::Departures,
     floors: Floors,

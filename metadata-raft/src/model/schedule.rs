@@ -4,14 +4,12 @@
 //! - A schedule says up to which due time it was dealt with (`dealt_unix_ms`); that only grows, so no due time is served twice.
 //!   But what was dealt with while a leader's clock was far ahead counts for nothing: else nothing would be run until that time comes.
 //! - A run is recorded before it begins and when it ends.
-//! - Of each volume the newest snapshots stay, as many as the schedule keeps. Of one that is gone, or that it does not select any more, they go as if it
-//!   took others still: what was deleted by mistake can be had again for as long as what was not.
 //! - The text of the times is checked before it comes here, and read again only outside of the state machine: another version of
 //!   the parser must not make members differ.
 
 use std::collections::BTreeMap;
 
-use ashlar_proto::ids::{SnapshotId, VolumeId};
+use ashlar_proto::unstable::retention::KeepFor;
 
 use super::cluster::Labels;
 use super::command::{Answer, Response};
@@ -68,11 +66,11 @@ impl Schedule {
         snapshot.state == SnapshotState::Ready && id.is_some_and(|id| id.into_bytes() == self.id.0)
     }
 
-    /// Whether as many runs as it keeps snapshots have begun since it took one.
-    fn is_past(&self, snapshot: &Snapshot) -> bool {
+    /// The runs that have begun since it took a snapshot.
+    pub(super) fn runs_since(&self, snapshot: &Snapshot) -> u64 {
         let run = snapshot.labels.get(RUN_LABEL);
         let run = run.and_then(|run| run.parse::<u64>().ok()).unwrap_or(0);
-        self.runs.saturating_sub(run) >= u64::from(self.keep)
+        self.runs.saturating_sub(run)
     }
 
     /// Up to which due time it counts as dealt with now.
@@ -192,11 +190,11 @@ impl Schedules {
 }
 
 impl State {
-    pub(super) fn create_schedule(&mut self, schedule: &Schedule) -> Response {
+    pub(super) fn create_schedule(&mut self, schedule: &Schedule, keep_for: KeepFor) -> Response {
         schedule.check()?;
         self.check_target(&schedule.target)?;
         if let Some(existing) = self.schedules.get(&schedule.name) {
-            if existing.asks_same(schedule) {
+            if existing.asks_same(schedule) && self.keep_for(existing.id) == keep_for {
                 return Ok(Answer::Done);
             }
             let how = match existing.backup == schedule.backup {
@@ -215,6 +213,7 @@ impl State {
             )));
         }
         self.schedules.insert(schedule.clone());
+        self.set_keep_for(schedule.id, keep_for);
         Ok(Answer::Done)
     }
 
@@ -230,7 +229,11 @@ impl State {
     }
 
     /// It stays the same schedule, with what it made. Where its times change, those that have passed are not made up for.
-    pub(super) fn update_schedule(&mut self, update: &UpdateSchedule) -> Response {
+    pub(super) fn update_schedule(
+        &mut self,
+        update: &UpdateSchedule,
+        keep_for: Option<KeepFor>,
+    ) -> Response {
         let schedule = self.schedules.get(&update.name);
         let mut next = schedule
             .ok_or_else(|| no_such_schedule(&update.name))?
@@ -245,29 +248,11 @@ impl State {
         }
         next.keep = update.keep.unwrap_or(next.keep);
         next.check()?;
+        if let Some(keep_for) = keep_for {
+            self.set_keep_for(next.id, keep_for);
+        }
         self.schedules.insert(next);
         Ok(Answer::Done)
-    }
-
-    /// The snapshots that a schedule's newest run is to delete, once it has taken its own.
-    pub fn outdated_snapshots(&self, schedule: &Schedule) -> Vec<SnapshotId> {
-        let mut taken = BTreeMap::<VolumeId, Vec<&Snapshot>>::new();
-        for snapshot in self.snapshots.iter().filter(|s| schedule.took(s)) {
-            taken.entry(snapshot.volume).or_default().push(snapshot);
-        }
-        let mut outdated = Vec::new();
-        for (volume, mut snapshots) in taken {
-            snapshots.sort_by_key(|s| s.number);
-            let mut count = snapshots.len().saturating_sub(schedule.keep as usize);
-            let volume = self.volume(volume);
-            let is_selected = volume.is_some_and(|v| schedule.target.selects(v));
-            // One at most, as if another one had been taken: runs that failed may have been many, and deleted nothing of other volumes.
-            if !is_selected && snapshots.get(count).is_some_and(|s| schedule.is_past(s)) {
-                count += 1;
-            }
-            outdated.extend(snapshots[..count].iter().map(|s| s.id));
-        }
-        outdated
     }
 
     /// Due times of the pause are not made up for.
@@ -290,6 +275,7 @@ impl State {
         let gone = self.schedules.0.remove(name);
         let gone = gone.ok_or_else(|| no_such_schedule(name))?;
         self.verifications.remove(&gone.id);
+        self.keep_for.remove(&gone.id);
         Ok(Answer::Done)
     }
 

@@ -12,6 +12,7 @@ pub(crate) mod cluster;
 pub(crate) mod convert;
 pub(crate) mod forward;
 pub mod mirror;
+pub(crate) mod retention;
 pub(crate) mod router;
 pub(crate) mod schedules;
 pub(crate) mod service;

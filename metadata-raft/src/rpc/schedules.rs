@@ -4,9 +4,11 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Instant;
 
 use ashlar_platform::input::url;
-use ashlar_proto::class_schedule::{self, ClassSchedule};
+use ashlar_proto::class_schedule;
 use ashlar_proto::ids::{SnapshotId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::retention::{ClassRule, KeepFor};
+use ashlar_proto::unstable::settings::RESTORED_FROM;
 use tonic::Status;
 
 use super::convert::{self, volume_id};
@@ -15,21 +17,32 @@ use crate::consensus::fault::{Fault, refusal_status};
 use crate::context::Context;
 use crate::cron::Times;
 use crate::model::{
-    BackupTarget, Command, Feature, KEEP_MAX, Operation, Outcome, Run, Schedule, ScheduleId, State,
-    Target, UpdateSchedule, no_such_schedule, validate,
+    Action, BackupTarget, Command, Feature, KEEP_MAX, Operation, Outcome, Proposal, Run, Schedule,
+    ScheduleId, State, Target, UpdateSchedule, no_such_schedule, validate,
 };
 
 pub(crate) async fn create_schedule(
     cx: &Context,
     request: pb::CreateScheduleRequest,
 ) -> Result<pb::Schedule, Fault> {
+    create(cx, request, KeepFor::default()).await
+}
+
+pub(crate) async fn create(
+    cx: &Context,
+    request: pb::CreateScheduleRequest,
+    keep_for: KeepFor,
+) -> Result<pb::Schedule, Fault> {
     let schedule = schedule(&request)?;
     check_level(cx, &request.cron)?;
-    let command = Command {
-        request: convert::request_key(&request.request_id)?,
-        operation: Operation::CreateSchedule(schedule),
+    let key = convert::request_key(&request.request_id)?;
+    let proposal = if keep_for.is_none() {
+        Proposal::new(key, Operation::CreateSchedule(schedule))
+    } else {
+        require_ages(cx)?;
+        Proposal::new(key, Action::CreateSchedule(Box::new(schedule), keep_for))
     };
-    cx.consensus.propose(command).await?;
+    cx.consensus.propose(proposal).await?;
     one_schedule(cx, &request.name)
 }
 
@@ -53,13 +66,26 @@ pub(crate) async fn update_schedule(
     cx: &Context,
     request: pb::UpdateScheduleRequest,
 ) -> Result<pb::Schedule, Fault> {
+    change(cx, request, None).await
+}
+
+/// Without `keep_for`, the schedule's ages stay.
+pub(super) async fn change(
+    cx: &Context,
+    request: pb::UpdateScheduleRequest,
+    keep_for: Option<KeepFor>,
+) -> Result<pb::Schedule, Fault> {
     let update = update(&request)?;
     check_level(cx, &request.cron)?;
-    let command = Command {
-        request: convert::request_key(&request.request_id)?,
-        operation: Operation::UpdateSchedule(update),
+    let key = convert::request_key(&request.request_id)?;
+    let proposal = match keep_for {
+        None => Proposal::new(key, Operation::UpdateSchedule(update)),
+        Some(keep_for) => {
+            require_ages(cx)?;
+            Proposal::new(key, Action::UpdateSchedule(update, keep_for))
+        }
     };
-    cx.consensus.propose(command).await?;
+    cx.consensus.propose(proposal).await?;
     one_schedule(cx, &request.name)
 }
 
@@ -157,7 +183,13 @@ fn check_level(cx: &Context, cron: &str) -> Result<(), Status> {
         .map_err(refusal_status)
 }
 
-/// Validates the class schedules among a new volume's labels (J10).
+/// An older leader would apply the count alone.
+fn require_ages(cx: &Context) -> Result<(), Status> {
+    let supported = (cx.consensus.state()).require(Feature::Retention, "retention by age");
+    supported.map_err(refusal_status)
+}
+
+/// Validates the class schedules among a volume's new labels (J10).
 pub(crate) fn check_class_schedules(
     cx: &Context,
     labels: &HashMap<String, String>,
@@ -167,8 +199,8 @@ pub(crate) fn check_class_schedules(
             continue;
         };
         let invalid = |why: &str| Status::invalid_argument(format!("{label}: {why}"));
-        let schedule =
-            ClassSchedule::parse(value).ok_or_else(|| invalid("expected CRON;KEEP;NAMESPACE"))?;
+        let schedule = ClassRule::parse(value)
+            .ok_or_else(|| invalid("expected CRON;KEEP[,KEEP_FOR];NAMESPACE"))?;
         check_times(schedule.cron, unix_ms()).map_err(|status| invalid(status.message()))?;
         if !(1..=KEEP_MAX).contains(&schedule.keep) {
             return Err(invalid(&format!(
@@ -177,6 +209,10 @@ pub(crate) fn check_class_schedules(
         }
         let supported = cx.consensus.state().require(Feature::ClassSchedules, label);
         supported.map_err(refusal_status)?;
+        // A backup must be restorable. Its volume gets the schedule when the level rises.
+        if !schedule.keep_for.is_none() && !labels.contains_key(RESTORED_FROM) {
+            require_ages(cx)?;
+        }
     }
     Ok(())
 }

@@ -8,6 +8,7 @@ use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::rpc::metadata::metadata_server::Metadata;
 use ashlar_proto::unstable::control::disks_server::Disks;
 use ashlar_proto::unstable::control::locks_server::Locks;
+use ashlar_proto::unstable::control::schedules_server::Schedules;
 use ashlar_proto::unstable::control::shares_server::Shares;
 use ashlar_proto::unstable::control::upgrade_server::Upgrade;
 use ashlar_proto::unstable::control::{self, FinalizeRequest, FinalizeResponse};
@@ -29,7 +30,7 @@ use super::volume::{
     attach, clones, deletion, floors, force_promote, io_reports, locks, migrate, modify, provision,
     publications, replicas, scrubs, sharing,
 };
-use super::{backup_requests, mirror, schedules, tickets, views};
+use super::{backup_requests, mirror, retention, schedules, tickets, views};
 use crate::context::Context;
 use crate::metrics::{count_call, record_call};
 
@@ -139,12 +140,18 @@ impl Upgrade for Service {
     }
 }
 
+/// The responses of `ashlar.control.v1`.
+mod reply {
+    pub use ashlar_proto::rpc::metadata::{Schedule, Volume};
+    pub use ashlar_proto::unstable::control::*;
+}
+
 /// As `routed`, for a service of `ashlar.control.v1`.
 macro_rules! routed_control {
     ($service:ident { $($module:ident::$name:ident: $request:ident => $reply:ident;)* }) => {
         #[tonic::async_trait]
         impl $service for Service {
-            $(async fn $name(&self, request: Request<control::$request>) -> Reply<control::$reply> {
+            $(async fn $name(&self, request: Request<control::$request>) -> Reply<reply::$reply> {
                 self.0.consensus.check_recovered(stringify!($name))?;
                 let call = route(&self.0, ATTEMPT_TIMEOUT, request, |cx, r| Box::pin($module::$name(cx, r)));
                 count_call(stringify!($name), async { call.await.map(Response::new) }).await
@@ -157,6 +164,13 @@ routed_control!(Locks {
     locks::acquire_lock: AcquireLockRequest => AcquireLockResponse;
     locks::renew_lock: RenewLockRequest => RenewLockResponse;
     locks::discard_locked: DiscardLockedRequest => DiscardLockedResponse;
+});
+
+routed_control!(Schedules {
+    retention::create_schedule: CreateScheduleRequest => Schedule;
+    retention::update_schedule: UpdateScheduleRequest => Schedule;
+    retention::modify_volume: ModifyVolumeRequest => Volume;
+    retention::list_retentions: ListRetentionsRequest => ListRetentionsResponse;
 });
 
 routed_control!(Shares {

@@ -17,6 +17,7 @@ use ashlar_proto::rpc::metadata::metadata_server::MetadataServer;
 use ashlar_proto::rpc::raft::raft_server::RaftServer as RaftService;
 use ashlar_proto::unstable::control::disks_server::DisksServer;
 use ashlar_proto::unstable::control::locks_server::LocksServer;
+use ashlar_proto::unstable::control::schedules_server::SchedulesServer;
 use ashlar_proto::unstable::control::shares_server::SharesServer;
 use ashlar_proto::unstable::control::upgrade_server::UpgradeServer;
 use futures::future::BoxFuture;
@@ -407,6 +408,7 @@ fn serve(
     let cluster_check = ClusterCheckLayer(Arc::new(move || member.consensus.member_of()));
     let disk_service = DisksServer::new(Service(cx.clone()));
     let lock_service = LocksServer::new(Service(cx.clone()));
+    let schedule_service = SchedulesServer::new(Service(cx.clone()));
     let share_service = SharesServer::new(Service(cx.clone()));
     let upgrade = UpgradeServer::new(Service(cx.clone()));
     let metadata = MetadataServer::new(Service(cx)).max_decoding_message_size(MESSAGE_BYTES_MAX);
@@ -425,6 +427,7 @@ fn serve(
             .add_service(health_service)
             .add_service(metadata)
             .add_service(upgrade)
+            .add_service(schedule_service)
             .add_service(share_service)
             .add_service(lock_service)
             .add_service(disk_service)

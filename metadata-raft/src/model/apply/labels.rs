@@ -1,7 +1,7 @@
 //! Changes of volume labels, which usage reports and schedules select by.
 //!
 //! Invariants:
-//! - The CSI driver's labels are immutable. They identify its volumes and their parameters.
+//! - The CSI driver's labels are immutable here. They identify its volumes and their parameters.
 //! - Labels change without a new epoch, even while the volume is attached.
 
 use crate::model::command::{Answer, LabelVolume, Response};

@@ -291,7 +291,7 @@ fn execute(state: &mut State, operation: &Operation) -> Response {
         Operation::FlattenVolume(volume) => state.flatten_volume(*volume),
         Operation::CutParent { volume, parent } => state.cut_parent(*volume, *parent),
         Operation::SetFlattenPolicy { pool, policy } => state.set_flatten_policy(pool, *policy),
-        Operation::CreateSchedule(schedule) => state.create_schedule(schedule),
+        Operation::CreateSchedule(schedule) => state.create_schedule(schedule, Default::default()),
         Operation::PauseSchedule {
             name,
             paused,
@@ -362,7 +362,7 @@ fn execute(state: &mut State, operation: &Operation) -> Response {
             client,
             epoch,
         } => state.set_aside(*volume, *client, *epoch),
-        Operation::UpdateSchedule(update) => state.update_schedule(update),
+        Operation::UpdateSchedule(update) => state.update_schedule(update, None),
         Operation::AdmitDisk {
             disk,
             generation,

@@ -13,6 +13,7 @@
 //! - A command that commits after the hold has ended is as safe as the new replica count. Earlier
 //!   writes are durable, and later ones are lost only if all remaining replicas lose power.
 
+use ashlar_proto::class_schedule::{BACKUP_LABEL, SNAPSHOT_LABEL};
 use ashlar_proto::ids::{ClientId, DiskId, Epoch, ReplicaState, VolumeId};
 use ashlar_proto::limits::Limits;
 use ashlar_proto::weight::Weight;
@@ -37,7 +38,7 @@ impl State {
     pub(in crate::model) fn modify_volume(
         &mut self,
         modify: &ModifyVolume,
-        Changes { placement, weight }: Changes,
+        changes: &Changes,
     ) -> Response {
         let volume = self.require_volume(modify.volume)?.clone();
         let mut settings = self.settings(volume.id).clone();
@@ -62,15 +63,26 @@ impl State {
         if next != *volume {
             next.bump_epoch();
         }
-        if let Some(placement) = placement {
+        if let Some(placement) = changes.placement {
             next.place(placement);
             validate::labels("placement", &next.labels)?;
         }
-        if let Some(weight) = weight {
+        if let Some(weight) = changes.weight {
             let weight =
                 Weight::try_from(weight).map_err(|why| Refusal::invalid(why.to_string()))?;
             next.labels.extend([weight.label()]);
             validate::labels("weight", &next.labels)?;
+        }
+        for (label, value) in [
+            (BACKUP_LABEL, &changes.backup_schedule),
+            (SNAPSHOT_LABEL, &changes.snapshot_schedule),
+        ] {
+            match value.as_deref() {
+                None => continue,
+                Some("") => next.labels.remove(label),
+                Some(value) => next.labels.insert(label.to_owned(), value.to_owned()),
+            };
+            validate::labels("schedules", &next.labels)?;
         }
         if next == *volume && settings == *self.settings(volume.id) {
             return Ok(Answer::Volume(volume));

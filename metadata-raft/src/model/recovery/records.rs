@@ -192,6 +192,7 @@ impl RestoreStep {
                 Record::Mirror(_) | Record::RetiredEpoch(_) => Feature::Mirrors.level(),
                 Record::PoolSettings(..) => Feature::PoolSettings.level(),
                 Record::Event(_) => Feature::Events.level(),
+                Record::KeepFor(..) => Feature::Retention.level(),
                 Record::Followed(..) => Feature::MirrorSuccession.level(),
                 Record::Verification(..) => Feature::BackupVerification.level(),
                 Record::Returning(..) => Feature::Handover.level(),

@@ -7,6 +7,7 @@ use ashlar_proto::floor::Floor;
 use ashlar_proto::ids::{ClusterId, DiskId, Epoch, PoolId, VolumeId};
 use ashlar_proto::limits::Limits;
 use ashlar_proto::scrub::ScrubCheckpoint;
+use ashlar_proto::unstable::retention::KeepFor;
 use serde::{Deserialize, Serialize};
 
 use super::cluster::{Departure, Disk, FlattenPolicy, Labels, Node, Part, Pool, Service};
@@ -64,6 +65,7 @@ pub(in crate::model) enum Record {
     PoolSettings(PoolId, String),
     /// An `Event` as JSON. They follow in the order of their revisions.
     Event(String),
+    KeepFor(ScheduleId, KeepFor),
 }
 
 /// One remembered answer.

@@ -6,14 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_proto::backup_request::DEFAULT_REPOSITORY;
-use ashlar_proto::class_schedule::{BACKUP_LABEL, ClassSchedule, LABELS};
+use ashlar_proto::class_schedule::{BACKUP_LABEL, LABELS};
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::retention::{ClassRule, KeepFor};
 
 use crate::consensus::fault::Fault;
 use crate::consensus::role::leads;
 use crate::context::Context;
 use crate::model::{Feature, Schedule, State, Target, validate};
-use crate::rpc::schedules::{create_schedule, delete_schedule};
+use crate::rpc::schedules::{create, delete_schedule};
 
 /// Pause between rounds.
 const PERIOD: Duration = Duration::from_secs(5);
@@ -33,8 +34,8 @@ pub(crate) async fn run(cx: Arc<Context>) {
             let _ = delete_schedule(&cx, request).await;
         }
         let mut refusal = String::new();
-        for request in missing {
-            if let Err(Fault::Status(status)) = create_schedule(&cx, request).await {
+        for (request, keep_for) in missing {
+            if let Err(Fault::Status(status)) = create(&cx, request, keep_for).await {
                 status.message().clone_into(&mut refusal);
             }
         }
@@ -50,7 +51,7 @@ pub(crate) async fn run(cx: Arc<Context>) {
 }
 
 /// The schedules to create, and the names of those to delete.
-fn plan(state: &State) -> (Vec<pb::CreateScheduleRequest>, Vec<String>) {
+fn plan(state: &State) -> (Vec<(pb::CreateScheduleRequest, KeepFor)>, Vec<String>) {
     let mut wanted = BTreeMap::new();
     let volumes = state
         .volumes()
@@ -71,20 +72,21 @@ fn plan(state: &State) -> (Vec<pb::CreateScheduleRequest>, Vec<String>) {
     }
     wanted.retain(|name, _| state.schedules().get(name).is_none());
     let missing = wanted.into_iter().filter_map(|(name, (label, value))| {
-        let schedule = ClassSchedule::parse(value)?;
+        let schedule = ClassRule::parse(value)?;
         let backup_url = if label == BACKUP_LABEL {
             DEFAULT_REPOSITORY
         } else {
             ""
         };
-        Some(pb::CreateScheduleRequest {
+        let request = pb::CreateScheduleRequest {
             name,
             cron: schedule.cron.to_owned(),
             labels: [(label.to_owned(), value.clone())].into(),
             keep: schedule.keep,
             backup_url: backup_url.to_owned(),
             ..pb::CreateScheduleRequest::default()
-        })
+        };
+        Some((request, schedule.keep_for))
     });
     (missing.collect(), unused)
 }
@@ -96,7 +98,7 @@ fn name(label: &str, value: &str) -> String {
     } else {
         "snapshot"
     };
-    let namespace = ClassSchedule::parse(value).map_or("", |s| s.namespace);
+    let namespace = ClassRule::parse(value).map_or("", |s| s.namespace);
     let hash = crc32c::crc32c(value.as_bytes());
     // Snapshot names append a time and a volume name.
     let short: String = namespace.chars().take(32).collect();

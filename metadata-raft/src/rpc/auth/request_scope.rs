@@ -7,7 +7,7 @@ use ashlar_proto::disk_secret;
 use ashlar_proto::ids::{DiskId, NodeId, SnapshotId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::unstable::control::{
-    AcquireLockRequest, DiscardLockedRequest, FinalizeRequest, LockMode, RenewLockRequest,
+    self, AcquireLockRequest, DiscardLockedRequest, FinalizeRequest, LockMode, RenewLockRequest,
     ReportDisksRequest, ReportUnservedSharesRequest,
 };
 
@@ -269,6 +269,41 @@ impl Scoped for ReportDisksRequest {
 
 impl Scoped for ReportUnservedSharesRequest {
     const METHOD: &'static str = "ashlar.control.v1.Shares/ReportUnservedShares";
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::READS
+    }
+}
+
+impl Scoped for control::CreateScheduleRequest {
+    const METHOD: &'static str = "ashlar.control.v1.Schedules/CreateSchedule";
+
+    fn scope(&self) -> Scope<'_> {
+        let name = self.base.as_ref().map_or("", |base| &base.name);
+        Scope::changes(&self.request_id, Object::Named("schedule", name))
+    }
+}
+
+impl Scoped for control::UpdateScheduleRequest {
+    const METHOD: &'static str = "ashlar.control.v1.Schedules/UpdateSchedule";
+
+    fn scope(&self) -> Scope<'_> {
+        let name = self.base.as_ref().map_or("", |base| &base.name);
+        Scope::changes(&self.request_id, Object::Named("schedule", name))
+    }
+}
+
+impl Scoped for control::ModifyVolumeRequest {
+    const METHOD: &'static str = "ashlar.control.v1.Schedules/ModifyVolume";
+
+    fn scope(&self) -> Scope<'_> {
+        let id = self.base.as_ref().map_or(&[][..], |base| &base.volume_id);
+        Scope::changes(&self.request_id, Object::Volume(id))
+    }
+}
+
+impl Scoped for control::ListRetentionsRequest {
+    const METHOD: &'static str = "ashlar.control.v1.Schedules/ListRetentions";
 
     fn scope(&self) -> Scope<'_> {
         Scope::READS

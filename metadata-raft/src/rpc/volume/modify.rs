@@ -26,6 +26,15 @@ pub(crate) async fn modify_volume(
     cx: &Context,
     request: pb::ModifyVolumeRequest,
 ) -> Result<pb::Volume, Fault> {
+    modify(cx, request, Changes::default()).await
+}
+
+/// Applies `request` together with the `further` changes that it has no field for.
+pub(crate) async fn modify(
+    cx: &Context,
+    request: pb::ModifyVolumeRequest,
+    further: Changes,
+) -> Result<pb::Volume, Fault> {
     let id = volume_id(&request.volume_id)?;
     let key = convert::request_key(&request.request_id)?;
     let count = |field, value: Option<u32>| value.map(|v| convert::count(field, v)).transpose();
@@ -37,9 +46,10 @@ pub(crate) async fn modify_volume(
     if let Some(weight) = request.weight {
         WEIGHT.parse(&weight.to_string()).map_err(invalid)?;
     }
-    let changes = Changes {
+    let changes = &Changes {
         placement: convert::placement(request.placement)?,
         weight: request.weight,
+        ..further
     };
     cx.consensus.linearize().await?;
     let plan = || -> Result<Plan<Modification>, Fault> {
@@ -81,11 +91,11 @@ pub(crate) async fn modify_volume(
                         held,
                         ..planned.modify
                     };
-                    propose_volume(cx, key, Action::Modify(modify, changes))
+                    propose_volume(cx, key, Action::Modify(modify, changes.clone()))
                 })
                 .await
             }
-            None => propose_volume(cx, key, Action::Modify(planned.modify, changes)).await,
+            None => propose_volume(cx, key, Action::Modify(planned.modify, changes.clone())).await,
         }
     };
     let modified = commit_planned(plan, commit).await;

@@ -9,4 +9,5 @@ pub(crate) mod overwrites;
 mod postgres;
 mod removals;
 mod repositories;
+mod retention;
 mod schedules;

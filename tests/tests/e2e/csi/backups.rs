@@ -9,7 +9,7 @@ use ashlar_tests::e2e::{
     Cluster, ClusterSpec, Export, Helper, NbdClient, S3Server, binary, wait_until,
 };
 use csi_driver::rpc::{self, volume_content_source};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tonic::{Code, Status};
 
@@ -247,4 +247,76 @@ fn a_storage_class_schedules_snapshots_and_backups() {
         .unwrap();
     site.create(&restore("pvc-2", SIZE, &handle)).unwrap();
     site.attached("pvc-2", |nbd| assert_eq!(nbd.read_stamp(5).unwrap(), 1));
+}
+
+#[test]
+fn an_attributes_class_gives_changes_and_removes_the_schedule_of_a_claim() {
+    let site = Site::new();
+    let map = |pairs: &[(&str, &str)]| {
+        let owned = pairs
+            .iter()
+            .map(|(k, v)| ((*k).to_owned(), (*v).to_owned()));
+        owned.collect()
+    };
+    let expect = |expected: Value| {
+        wait_until(&format!("the schedules {expected}"), LIMIT, || {
+            let all = site.cluster.json(&["schedule", "list"]);
+            let found = all.as_array().unwrap().iter().map(|s| {
+                let name = s["name"].as_str().unwrap().rsplit_once('-').unwrap().0;
+                json!([name, s["keep"], s["keep_for"]])
+            });
+            (Value::from_iter(found) == expected).then_some(())
+        });
+    };
+    let class = [
+        ("backupSchedule", "@yearly"),
+        ("backupKeepFor", "yearly=3y"),
+        ("snapshotSchedule", "@yearly"),
+        ("csi.storage.k8s.io/pvc/namespace", "shop"),
+    ];
+    let request = rpc::CreateVolumeRequest {
+        mutable_parameters: map(&[("snapshotSchedule", "none")]),
+        ..create("pvc-1", SIZE, &class)
+    };
+    let volume = site.create(&request).unwrap();
+    assert_eq!(site.create(&request).unwrap(), volume);
+    let backups = json!(["class-backup-shop", 1, "yearly=3y"]);
+    expect(json!([backups]));
+
+    let modify = |pairs: &[(&str, &str)]| {
+        let request = rpc::ControllerModifyVolumeRequest {
+            volume_id: volume.volume_id.clone(),
+            mutable_parameters: map(pairs),
+            ..Default::default()
+        };
+        site.retry(async |d| {
+            d.controller()
+                .controller_modify_volume(request.clone())
+                .await
+        })
+    };
+    let shown = || site.cluster.json(&["volume", "show", "pvc-1"])["labels"].clone();
+    let (before, yearly) = (shown(), ("snapshotSchedule", "@yearly"));
+    for bad in [
+        &[("weight", "7"), ("snapshotSchedule", "daily")][..],
+        &[("snapshotKeepFor", "daily=30d")],
+        &[yearly, ("snapshotKeepFor", "30d")],
+        &[yearly, ("snapshotKeep", "501")],
+    ] {
+        assert_eq!(
+            modify(bad).unwrap_err().code(),
+            Code::InvalidArgument,
+            "{bad:?}"
+        );
+    }
+    // The pool has one disk.
+    modify(&[yearly, ("replicas", "3")]).unwrap_err();
+    assert_eq!(shown(), before);
+
+    let ages = "hourly=2d,daily=30d";
+    modify(&[yearly, ("snapshotKeepFor", ages), ("weight", "7")]).unwrap();
+    assert_eq!(shown()["ashlar.io/weight"], "7");
+    expect(json!([backups, ["class-snapshot-shop", 1, ages]]));
+    modify(&[yearly, ("backupSchedule", "none")]).unwrap();
+    expect(json!([["class-snapshot-shop", 7, null]]));
 }

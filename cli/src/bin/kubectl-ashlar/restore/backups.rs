@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::SystemTime;
 
 use ashlar_proto::backup_request::MARKER;
-use ashlar_proto::class_schedule::{BACKUP_LABEL, ClassSchedule};
+use ashlar_proto::class_schedule::BACKUP_LABEL;
 use ashlar_proto::labels::CLAIM_VOLUME_MODE;
 use ashlar_proto::unstable::backup_order::{self, Point};
+use ashlar_proto::unstable::retention::ClassRule;
 use metadata_raft::unstable::Times;
 use serde::Deserialize;
 
@@ -108,7 +109,7 @@ pub fn outlived_by<'a>(backup: &Backup, all: &[&'a Backup]) -> Option<&'a Backup
     let runs: BTreeSet<u64> = runs.map(|other| other.snapshot_unix_ms).collect();
     let last = *runs.last().filter(|_| backup.is_scheduled())?;
     let class = backup.labels.get(BACKUP_LABEL);
-    let times = class.and_then(|label| Times::parse(ClassSchedule::parse(label)?.cron).ok());
+    let times = class.and_then(|label| Times::parse(ClassRule::parse(label)?.cron).ok());
     let pauses = runs.iter().zip(runs.iter().skip(1)).map(|(a, b)| b - a);
     // Only a class's schedule records its times.
     let due = match times {

@@ -6,6 +6,8 @@ use super::snapshots;
 use super::*;
 use crate::model::{BackupTarget, Outcome, Run, Schedule, ScheduleId, Target, UpdateSchedule};
 
+const DAY_MS: u64 = 86_400_000;
+
 fn schedule(name: &str) -> Schedule {
     Schedule {
         id: ScheduleId([name.len() as u8; 16]),
@@ -60,9 +62,10 @@ fn unchanged() -> UpdateSchedule {
     }
 }
 
-/// A run, which takes a snapshot if there is something to take it of; how many are left after it.
+/// The run of day `n`, which takes a snapshot if there is something to take it of; how many are left after it.
 fn left_after_run(m: &mut Machine, n: u8) -> usize {
-    m.ok(run(u64::from(n), Outcome::Running));
+    let now_unix_ms = u64::from(n) * DAY_MS;
+    m.ok(run(now_unix_ms, Outcome::Running));
     let schedule = m.state.schedules().get("nightly").unwrap().clone();
     let volume = m.state.volume(VOLUME);
     if volume.is_some_and(|v| schedule.target.selects(v)) {
@@ -75,7 +78,7 @@ fn left_after_run(m: &mut Machine, n: u8) -> usize {
         m.ok(Operation::ReserveSnapshots(ReserveSnapshots {
             snapshots: vec![new],
             group: None,
-            created_unix_ms: 1,
+            created_unix_ms: now_unix_ms,
         }));
         m.ok(snapshots::commit(&[(n, None)]));
     }
@@ -96,6 +99,58 @@ fn with_runs(keep: u32, runs: u8) -> Machine {
         assert_eq!(left_after_run(&mut m, n), usize::from(n).min(keep as usize));
     }
     m
+}
+
+/// A schedule with `daily=2d`, after five runs.
+fn with_ages() -> Machine {
+    let mut m = Machine::with_volume(3, 3);
+    let nightly = Schedule {
+        keep: 1,
+        ..schedule("nightly")
+    };
+    m.ok(Action::CreateSchedule(Box::new(nightly), "daily=2d".parse().unwrap()).operation());
+    let left: Vec<_> = (1..=5).map(|n| left_after_run(&mut m, n)).collect();
+    assert_eq!(left, [1, 2, 3, 4, 4]);
+    m
+}
+
+#[test]
+fn ages_are_in_the_image_and_go_with_their_schedule() {
+    let (mut m, id) = (with_ages(), schedule("nightly").id);
+    let mut image = Vec::new();
+    m.state.for_image().write_image(&mut image).unwrap();
+    let read = State::read_image(&mut image.as_slice()).unwrap();
+    assert_eq!(read.keep_for(id).to_string(), "daily=2d");
+    m.ok(Operation::DeleteSchedule("nightly".to_owned()));
+    assert!(m.state.keep_for(id).is_none());
+}
+
+#[test]
+fn by_age_only_a_deleted_volume_loses_its_last_snapshot() {
+    let unselected = Operation::UpdateSchedule(UpdateSchedule {
+        target: Some(Target::Labels([("a".to_owned(), "b".to_owned())].into())),
+        ..unchanged()
+    });
+    for (gone, last) in [(Operation::DeleteVolume(VOLUME), 0), (unselected, 1)] {
+        let mut m = with_ages();
+        m.ok(gone);
+        let left: Vec<_> = (6..=10).map(|n| left_after_run(&mut m, n)).collect();
+        assert_eq!(left, [3, 2, 1, last, last]);
+    }
+}
+
+#[test]
+fn the_target_of_a_revert_stays_and_does_not_hold_up_the_others() {
+    let mut m = with_runs(3, 3);
+    let (volume, snapshot) = (VOLUME, snapshots::snapshot_id(1));
+    m.ok(Operation::BeginRevert { volume, snapshot });
+    let nightly = Schedule {
+        keep: 1,
+        ..m.state.schedules().get("nightly").unwrap().clone()
+    };
+    let outdated = m.state.outdated_snapshots(&nightly);
+    assert_eq!(outdated, [snapshots::snapshot_id(2)]);
+    m.ok(Operation::DeleteSnapshots(outdated));
 }
 
 #[test]
