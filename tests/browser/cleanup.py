@@ -134,6 +134,10 @@ def check_stale_forms(user: User) -> None:
     user.open("Edit leap", {"cron": "0 4 29 2 *"}, "0 4 29 2 *")
     ashlar("schedule", "update", "leap", "--keep=50")
     refuse(user, "keep changed from 5 to 50")
+    ashlar("schedule", "update", "leap", "--keep-for=daily=30d")
+    expect(page.locator("#view")).to_contain_text("daily=30d")
+    user.act("Edit leap", {"keep-for": "daily=7d"}, "ashlar schedule update leap --keep-for=daily=7d", confirm="leap")
+    assert ashlar("schedule", "show", "leap")["keep_for"] == "daily=7d"
     user.open("Pause leap", {}, "pause leap")
     ashlar("schedule", "delete", "leap", "--yes")
     ashlar(*create)

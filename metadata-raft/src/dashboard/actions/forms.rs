@@ -129,6 +129,11 @@ const KEY_FILE: Field = option(
 );
 const CRON: Field = option("cron", "Cron expression", "0 3 * * * is daily at 03:00 UTC");
 const KEEP: Field = option("keep", "Keep", "Snapshots or backups per volume");
+const KEEP_FOR: Field = option(
+    "keep-for",
+    "Keep by age",
+    "Such as hourly=2d,daily=30d, or none",
+);
 const SELECTED: Field = option("volume", "Volume", "Give a volume or labels");
 const LABELS: Field = option("labels", "Labels", "Such as team=web");
 const RATE: &str = "Such as 100MiB/s, or none";
@@ -289,6 +294,7 @@ pub(super) static FORMS: &[Form] = &[
             positional("name", "Name", ""),
             CRON.required(),
             KEEP.required(),
+            KEEP_FOR,
             SELECTED,
             LABELS,
             option(
@@ -303,7 +309,7 @@ pub(super) static FORMS: &[Form] = &[
         Action::ScheduleUpdate,
         "Edit a schedule",
         "schedule update",
-        &[SCHEDULE, CRON, KEEP, SELECTED, LABELS],
+        &[SCHEDULE, CRON, KEEP, KEEP_FOR, SELECTED, LABELS],
     ),
     form(
         Action::SchedulePause,

@@ -75,7 +75,7 @@ impl Plan {
             plan.judge_claim(volume, claim, &values)?;
         }
         if let Some(schedule) = &subjects.schedule {
-            plan.judge_schedule(schedule, &values);
+            plan.judge_schedule(schedule, subjects.keep_for.as_deref(), &values);
         }
         if let (Action::SnapshotDelete, Some(snapshot)) = (form.action, &subjects.snapshot) {
             plan.judge_snapshot(snapshot);
@@ -245,7 +245,7 @@ impl Plan {
         Ok(())
     }
 
-    fn judge_schedule(&mut self, schedule: &view::Schedule, values: &Values) {
+    fn judge_schedule(&mut self, schedule: &view::Schedule, ages: Option<&str>, values: &Values) {
         let (action, name) = (self.form.action, &schedule.name);
         let kept = if schedule.backup_to.is_some() {
             "backups"
@@ -253,17 +253,23 @@ impl Plan {
             "snapshots"
         };
         let keep = values.get("keep").and_then(|keep| keep.parse::<u32>().ok());
+        let new_ages = values.get("keep-for").map(String::as_str);
         if action == Action::ScheduleDelete {
             self.destroy(name, format!("This deletes schedule {name}, so it makes no more {kept}. Existing ones are kept."));
-        } else if let Some(keep) = keep.filter(|keep| *keep < schedule.keep) {
-            self.destroy(name, format!("The next run deletes all but the newest {keep} {kept} of each volume of schedule {name}."));
+        } else if keep.is_some_and(|keep| keep < schedule.keep)
+            || (ages.is_some() && new_ages.is_some() && new_ages != ages)
+        {
+            let keep = keep.unwrap_or(schedule.keep);
+            let ages = new_ages.or(ages).filter(|ages| *ages != "none");
+            let more = ages.map_or(String::new(), |ages| format!(", and those for {ages}"));
+            self.destroy(name, format!("The next run deletes all but the newest {keep} {kept} of each volume of schedule {name}{more}."));
         }
         let is_edit = matches!(action, Action::ScheduleUpdate | Action::ScheduleDelete);
         if is_edit && let Some(command) = kubectl::class_schedules(schedule) {
             self.kubectl = Some(command);
             self.note = Some(
-                "A StorageClass defines this schedule, and this command shows which. Recreate the \
-                 class to change the schedule of new claims."
+                "A StorageClass or VolumeAttributesClass defines this schedule, and this command \
+                 lists the former. Give a claim another VolumeAttributesClass to change it."
                     .to_owned(),
             );
         }

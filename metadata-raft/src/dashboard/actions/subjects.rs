@@ -62,6 +62,7 @@ pub(super) struct Backup {
 #[derive(Deserialize)]
 struct Schedule {
     id: Option<String>,
+    keep_for: Option<String>,
     #[serde(flatten)]
     schedule: view::Schedule,
 }
@@ -139,6 +140,8 @@ pub(super) struct Subjects {
     /// Known only if the default repository lists it.
     pub backup: Option<Backup>,
     pub schedule: Option<view::Schedule>,
+    /// The schedule's retention by age, if it has one.
+    pub keep_for: Option<String>,
     pub node: Option<view::Node>,
     pub disk: Option<view::Disk>,
     /// The most recently deleted first.
@@ -182,9 +185,9 @@ impl Subjects {
             let all: Vec<Schedule> = views.list("schedules", &[], "schedules").await?;
             let is_named = |s: &Schedule| s.id.as_ref() == Some(text) || s.schedule.name == *text;
             let found = all.into_iter().find(is_named);
-            let schedule = found.ok_or_else(|| missing("schedule", text))?.schedule;
-            text.clone_from(&schedule.name);
-            this.schedule = Some(schedule);
+            let found = found.ok_or_else(|| missing("schedule", text))?;
+            text.clone_from(&found.schedule.name);
+            (this.schedule, this.keep_for) = (Some(found.schedule), found.keep_for);
         }
         if let Some(text) = values.get_mut("node") {
             let all: Vec<view::Node> = views.list("nodes", &[], "nodes").await?;
@@ -258,6 +261,10 @@ impl Subjects {
             if matches!(action, Action::ScheduleUpdate | Action::ScheduleDelete) {
                 put("cron", schedule.cron.clone());
                 put("keep", schedule.keep.to_string());
+                put(
+                    "keep-for",
+                    self.keep_for.as_deref().unwrap_or("none").into(),
+                );
                 let labels = schedule.labels.iter().map(|(k, v)| format!("{k}={v}"));
                 let selected = Vec::from_iter(schedule.volume.iter().cloned().chain(labels));
                 put("selection", selected.join(","));

@@ -86,7 +86,7 @@ function scheduleRow(s) {
     [s.name, s.backup_to && soft(mono(s.backup_to))],
     s.cron,
     s.volume ?? (Object.keys(s.labels).length ? tags(s.labels) : "deleted"),
-    whole(s.keep),
+    [whole(s.keep), s.keep_for && soft(s.keep_for)],
     s.last ? [pill(s.last.outcome), " ", date(s.last.due_unix_ms), soft(s.last.message)] : "–",
     date(s.succeeded_unix_ms),
     s.paused ? pill("paused") : date(s.next_unix_ms),

@@ -181,6 +181,7 @@ export interface Schedule {
   volume: string | null;
   labels: Values;
   keep: number;
+  keep_for?: string | null;
   backup_to: string | null;
   paused: boolean;
   next_unix_ms: number | null;

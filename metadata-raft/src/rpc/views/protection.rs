@@ -104,6 +104,7 @@ struct ScheduleRow {
     #[serde(flatten)]
     schedule: view::Schedule,
     id: String,
+    keep_for: Option<String>,
 }
 
 /// All schedules, by name.
@@ -111,6 +112,9 @@ pub(super) fn schedules(state: &State) -> Schedules {
     let rows = state.schedules().iter().map(|s| ScheduleRow {
         schedule: row(state, s),
         id: uuid::Uuid::from_bytes(s.id.0).to_string(),
+        keep_for: Some(state.keep_for(s.id))
+            .filter(|ages| !ages.is_none())
+            .map(|ages| ages.to_string()),
     });
     let mut schedules: Vec<_> = rows.collect();
     schedules.sort_by(|a, b| a.schedule.name.cmp(&b.schedule.name));
