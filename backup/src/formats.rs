@@ -4,6 +4,7 @@
 //! everything else by each manifest's.
 
 use std::collections::HashSet;
+use std::ops::Range;
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -34,6 +35,36 @@ pub(crate) async fn restore(
     match contents.manifest.is_packed() {
         true => Box::pin(packed::restore::page(contents, page, target)).await,
         false => Box::pin(segmented::restore::page(contents, page, target)).await,
+    }
+}
+
+/// Random reads of one backup. Offsets are multiples of 4096, and count from the start of the page.
+pub(crate) enum Blocks {
+    Packed(Box<packed::blocks::Blocks>),
+    Segmented(Box<segmented::blocks::Blocks>),
+}
+
+impl Blocks {
+    pub fn new(repository: &Repository, manifest: &Manifest) -> Self {
+        let volume = manifest.origin.volume_id;
+        match manifest.is_packed() {
+            true => Self::Packed(packed::blocks::Blocks::new(repository, volume).into()),
+            false => Self::Segmented(segmented::blocks::Blocks::new(repository).into()),
+        }
+    }
+
+    pub async fn read(&self, page: Page, offset: u64, zeroed: &mut [u8]) -> Result<()> {
+        match self {
+            Self::Packed(blocks) => Box::pin(blocks.read(page, offset, zeroed)).await,
+            Self::Segmented(blocks) => Box::pin(blocks.read(page, offset, zeroed)).await,
+        }
+    }
+
+    pub async fn run(&self, page: Page, within: Range<u64>) -> Result<(u64, bool)> {
+        match self {
+            Self::Packed(blocks) => blocks.run(page, within).await,
+            Self::Segmented(blocks) => blocks.run(page, within).await,
+        }
     }
 }
 

@@ -6,6 +6,7 @@
 //! - [`image`] moves data between raw images and a [`Cluster`].
 //! - [`worker`] runs scheduled and requested backups for the metadata leader.
 //! - [`mirror`] replicates volumes between two clusters.
+//! - `block_reader` reads any range of a backup in place, and exports it over NBD.
 //! - `formats` chooses between `segmented` and `packed`, which share the types of `job`.
 //!
 //! Invariants:
@@ -17,6 +18,7 @@
 //!   of one page, and 128 KiB of segment bitmap per TiB. An overwrite adds its block sets.
 
 pub mod activity;
+mod block_reader;
 mod cluster;
 pub mod create;
 pub mod error;

@@ -24,8 +24,8 @@ use crate::{BackupError, Repository, Result};
 /// Packs that a caller should read at once. [`BYTES_IN_FLIGHT`] limits large ones.
 pub(super) const PACKS_IN_FLIGHT: usize = 8;
 const BYTES_IN_FLIGHT: usize = 52 << 20;
-const RANGES_IN_FLIGHT: usize = 64;
-const LISTINGS_MAX: usize = 3;
+pub(super) const RANGES_IN_FLIGHT: usize = 64;
+pub(super) const LISTINGS_MAX: usize = 3;
 /// Bytes that a ranged read downloads per 100 bytes of plaintext, to save requests.
 pub(super) const RANGED_PERCENT: usize = 130;
 
@@ -201,16 +201,15 @@ impl<'a> Fetcher<'a> {
         };
         entries.retain(|entry| wanted.contains(&entry.number));
         if is_ranged {
-            parts = self.download_ranges(object, ranges(&entries)).await?;
+            parts = self
+                .download_ranges(object, ranges(&entries, RANGED_PERCENT))
+                .await?;
         }
-        let cut = |entry: Entry| {
-            let (start, part) =
-                &parts[parts.partition_point(|(start, _)| *start <= entry.range.start) - 1];
-            let at = |offset: usize| (offset - start).min(part.len());
-            let stored = part.slice(at(entry.range.start)..at(entry.range.end));
+        let with_bytes = |entry: Entry| {
+            let stored = cut(&parts, &entry);
             (entry, stored)
         };
-        Ok(entries.into_iter().map(cut).collect())
+        Ok(entries.into_iter().map(with_bytes).collect())
     }
 
     /// Returns each range's start and bytes. They share one buffer, because thousands of small ones
@@ -238,8 +237,16 @@ impl<'a> Fetcher<'a> {
     }
 }
 
-/// The fewest ranges that cover the entries within [`RANGED_PERCENT`]: the smallest gaps are bridged.
-fn ranges(entries: &[Entry]) -> Vec<Range<usize>> {
+/// The stored bytes of a block, as far as the downloaded parts have them.
+pub(super) fn cut(parts: &[(usize, Bytes)], entry: &Entry) -> Bytes {
+    let (start, part) = &parts[parts.partition_point(|(start, _)| *start <= entry.range.start) - 1];
+    let at = |offset: usize| (offset - start).min(part.len());
+    part.slice(at(entry.range.start)..at(entry.range.end))
+}
+
+/// The fewest ranges that cover the entries within `percent` of their plaintext: the smallest gaps
+/// are bridged.
+pub(super) fn ranges(entries: &[Entry], percent: usize) -> Vec<Range<usize>> {
     let gaps = entries
         .windows(2)
         .map(|pair| pair[1].range.start - pair[0].range.end);
@@ -249,7 +256,7 @@ fn ranges(entries: &[Entry]) -> Vec<Range<usize>> {
     let mut is_joined = vec![false; entries.len()];
     for (gap, index) in gaps {
         bytes += gap;
-        is_joined[index] = 100 * bytes <= RANGED_PERCENT * BLOCK * entries.len();
+        is_joined[index] = 100 * bytes <= percent * BLOCK * entries.len();
     }
     let mut ranges: Vec<Range<usize>> = Vec::new();
     for (entry, is_joined) in entries.iter().zip(is_joined) {

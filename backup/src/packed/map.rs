@@ -176,6 +176,21 @@ impl Map {
         self.blocks[block as usize] = reference;
     }
 
+    /// `None` stands for zeros.
+    pub fn get(&self, block: BlockNumber) -> Option<PackId> {
+        let reference = self.blocks.get(block as usize)?.checked_sub(1)?;
+        Some(self.packs[reference as usize])
+    }
+
+    pub fn has(&self, pack: PackId) -> bool {
+        self.references.contains_key(&pack)
+    }
+
+    /// The numbers of its blocks and of its packs.
+    pub fn counts(&self) -> (usize, usize) {
+        (self.blocks.len(), self.packs.len())
+    }
+
     pub fn needs(&self) -> Needs {
         let mut lists = vec![Vec::new(); self.packs.len()];
         for (block, reference) in (0..).zip(&self.blocks).filter(|(_, r)| **r != 0) {

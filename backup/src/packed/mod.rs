@@ -9,6 +9,7 @@
 //!   suspect, and is read before it is relied on (B8).
 
 pub(crate) mod archive;
+pub(crate) mod blocks;
 pub(crate) mod fetch;
 pub(crate) mod folder;
 pub(crate) mod gc;

@@ -19,6 +19,7 @@ use object_store::{
     GetOptions, GetResult, ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode, PutOptions,
     PutPayload, local,
 };
+use tokio::sync::Semaphore;
 
 use super::{blocking, s3};
 use crate::activity;
@@ -29,6 +30,9 @@ const FOLDERS: [&str; 6] = ["data", "locks", "losses", "packs", "pages", "volume
 
 /// Most names of a folder that are listed. With more than that nothing is done, so that none is overlooked.
 const NAMES_MAX: usize = 1_000_000;
+
+/// Objects that are downloaded at once in place of a range, each of up to 64 MiB.
+const WHOLE_READS_MAX: usize = 2;
 
 /// Pauses before a write is repeated that met a conflict.
 const CONFLICT_PAUSES_MS: [u64; 4] = [50, 200, 500, 1000];
@@ -49,6 +53,7 @@ pub struct Storage {
     url: String,
     /// Of a local one.
     directory: Option<PathBuf>,
+    whole_reads: Arc<Semaphore>,
 }
 
 impl Storage {
@@ -58,6 +63,7 @@ impl Storage {
             store,
             url: url.to_owned(),
             directory: None,
+            whole_reads: Arc::new(Semaphore::new(WHOLE_READS_MAX)),
         }
     }
 
@@ -170,6 +176,7 @@ impl Storage {
             return Self::body(name, answer, limit).await;
         }
         // The store may ignore ranges, or the object may end before this one.
+        let _whole = self.whole_reads.acquire().await;
         let whole = self.get(name, limit).await?;
         Ok(Bytes::copy_from_slice(
             &whole[range.start.min(whole.len())..range.end.min(whole.len())],
