@@ -52,6 +52,14 @@ pub mod unstable {
     ) -> Result<(), ServeError> {
         server::serve_in_kubernetes(options, account, shutdown).await
     }
+
+    /// The keys of encrypted volumes in the output of `kubectl get secret NAME -o json`.
+    ///
+    /// # Errors
+    /// The input is no such Secret.
+    pub fn read_secret(input: impl std::io::Read) -> anyhow::Result<crate::luks::Keys> {
+        crate::luks::rotate_command::read(input)
+    }
 }
 
 pub use ashlar_csi_spec as rpc;

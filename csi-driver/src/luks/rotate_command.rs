@@ -48,15 +48,15 @@ struct Secret {
     data: HashMap<String, String>,
 }
 
-fn read(input: impl std::io::Read) -> anyhow::Result<Keys> {
+pub(crate) fn read(input: impl std::io::Read) -> anyhow::Result<Keys> {
     let mut text = zeroize::Zeroizing::new(Vec::new());
     input
         .take(INPUT_BYTES_MAX)
         .read_to_end(&mut text)
-        .context("standard input")?;
+        .context("cannot read the Secret")?;
     // What serde says of a value that it does not take may be part of the secret.
     let Ok(secret) = serde_json::from_slice::<Secret>(&text) else {
-        bail!("standard input is not a Secret in the format of `kubectl get secret NAME -o json`");
+        bail!("the input is not a Secret in the format of `kubectl get secret NAME -o json`");
     };
     let mut values = Vec::new();
     for (key, value) in secret.data {

@@ -1,18 +1,21 @@
 //! `ashlar backup`: arguments and output. The logic is in the `ashlar-backup` crate.
 //!
 //! Invariants:
-//! - `list`, `show`, `verify` and `restore` need no write access to the repository.
+//! - `list`, `show`, `verify`, `restore`, `mount` and `serve` need no write access to the repository.
 //! - Keys and credentials come only from files and the environment, and are never printed.
 
 mod claims;
 mod create;
+mod mount;
 mod restore;
+mod serve;
 pub mod worker;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use ashlar_backup::repository::{FORMAT, writer};
+use ashlar_backup::restore::latest;
 use ashlar_backup::verify::{self, Report};
 use ashlar_backup::{Location, Manifest, Progress, Repository, gc};
 use clap::{Args, Subcommand};
@@ -67,6 +70,10 @@ pub enum BackupCommand {
     },
     /// Restore a backup to a volume of any cluster, or to a file or device
     Restore(restore::RestoreArgs),
+    /// Mount the file systems of a backup read-only, until stopped. Needs root, but no cluster
+    Mount(mount::MountArgs),
+    /// Export a backup read-only over NBD, until stopped. Needs no cluster
+    Serve(serve::ServeArgs),
     /// Delete backups. Other backups are unaffected. `gc` frees the space
     Delete {
         /// Backup ids or id prefixes
@@ -150,6 +157,26 @@ impl RepositoryArgs {
     async fn open(&self) -> Result<Repository> {
         Ok(self.location().open().await?)
     }
+
+    /// The latest backup of a volume if one is given, or else the backup with an id.
+    async fn select(
+        &self,
+        id: &Option<String>,
+        latest_of: &Option<String>,
+    ) -> Result<(Repository, Manifest)> {
+        let repository = self.open().await?;
+        let manifest = match latest_of {
+            Some(volume) => latest(&repository, volume).await?,
+            None => repository.backup(id.as_deref().unwrap_or_default()).await?,
+        };
+        Ok((repository, manifest))
+    }
+}
+
+fn describe(manifest: &Manifest) -> String {
+    let origin = &manifest.origin;
+    let taken = output::time(origin.snapshot_unix_ms);
+    format!("the backup of {} taken at {taken}", origin.volume_name)
 }
 
 /// A progress bar on standard error, if that is a terminal.
@@ -247,6 +274,8 @@ pub async fn run_alone(command: &BackupCommand, output: Output) -> Option<Result
         BackupCommand::Restore(args) => {
             Box::pin(restore::to_file(args, args.file.as_ref()?, output)).await
         }
+        BackupCommand::Mount(args) => Box::pin(mount::run(args, output)).await,
+        BackupCommand::Serve(args) => Box::pin(serve::run(args, output)).await,
         BackupCommand::Upgrade { repository, yes } => upgrade(repository, *yes, output).await,
         BackupCommand::Create(_)
         | BackupCommand::Worker(_)

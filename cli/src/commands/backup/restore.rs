@@ -1,15 +1,15 @@
 //! `ashlar backup restore`.
 
+use ashlar_backup::Manifest;
 use ashlar_backup::image::export_backup;
 use ashlar_backup::overwrite::Overwrite;
 use ashlar_backup::repository::reader::Contents;
-use ashlar_backup::restore::{NewVolume, latest, restore_contents};
-use ashlar_backup::{Manifest, Repository};
+use ashlar_backup::restore::{NewVolume, restore_contents};
 use ashlar_platform::input::labels::Labels;
 use clap::Args;
 use serde::Serialize;
 
-use super::{Bar, RepositoryArgs};
+use super::{Bar, RepositoryArgs, describe};
 use crate::commands::Context;
 use crate::commands::volume::image::destination;
 use crate::error::{CliError, Result};
@@ -93,22 +93,9 @@ struct Outcome<T> {
     lost_ranges: Vec<LostRange>,
 }
 
-async fn select(args: &RestoreArgs) -> Result<(Repository, Manifest)> {
-    let repository = args.repository.open().await?;
-    let manifest = match &args.latest {
-        Some(volume) => latest(&repository, volume).await?,
-        None => {
-            repository
-                .backup(args.backup.as_deref().unwrap_or_default())
-                .await?
-        }
-    };
-    Ok((repository, manifest))
-}
-
 /// Runs the command with `--file`.
 pub(super) async fn to_file(args: &RestoreArgs, file: &str, output: Output) -> Result<()> {
-    let (repository, manifest) = select(args).await?;
+    let (repository, manifest) = args.repository.select(&args.backup, &args.latest).await?;
     let (destination, bar) = (
         destination(file, args.overwrite).await?,
         Bar::new("restore"),
@@ -128,7 +115,7 @@ pub(super) async fn to_file(args: &RestoreArgs, file: &str, output: Output) -> R
 
 /// Runs the command for a volume.
 pub async fn run(args: &RestoreArgs, context: &mut Context) -> Result<()> {
-    let (repository, manifest) = select(args).await?;
+    let (repository, manifest) = args.repository.select(&args.backup, &args.latest).await?;
     let new = NewVolume {
         name: args.volume.clone().unwrap_or_default(),
         pool: args.pool.clone(),
@@ -188,11 +175,7 @@ fn report(
     lost: &[std::ops::Range<u64>],
     output: Output,
 ) -> Result<()> {
-    let mut text = format!(
-        "restored {target} from the backup of {} taken at {}",
-        manifest.origin.volume_name,
-        output::time(manifest.origin.snapshot_unix_ms)
-    );
+    let mut text = format!("restored {target} from {}", describe(manifest));
     let lost_ranges: Vec<_> = lost
         .iter()
         .map(|range| LostRange {

@@ -5,6 +5,7 @@ mod images;
 mod in_place;
 mod losses;
 mod mixed_workers;
+mod open;
 pub(crate) mod overwrites;
 mod postgres;
 mod removals;
