@@ -3,6 +3,8 @@
 //! The data does not compress, and the repository is encrypted. Uniformly random changes are the
 //! worst case for packs.
 
+mod files;
+
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,7 +16,7 @@ use ashlar_proto::backup_request::SOURCE_LABEL;
 use ashlar_proto::ids::SnapshotId;
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::rpc::metadata::metadata_client::MetadataClient;
-use clap::Args;
+use clap::{Args, ValueEnum};
 use procfs::process::Process;
 use serde_json::Value;
 use tempfile::{NamedTempFile, TempDir};
@@ -42,17 +44,30 @@ pub struct BackupsArgs {
     /// Measure volumes of these sizes. With --quick, only the first
     #[arg(long, value_delimiter = ',', default_value = "512,5120", value_parser = clap::value_parser!(u64).range(16..=1 << 20))]
     mib: Vec<u64>,
+    /// Measure only this part
+    #[arg(long, value_enum)]
+    only: Option<Part>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+enum Part {
+    /// Backups, restores and garbage collection
+    Blocks,
+    /// Single files from a mounted backup, and its NBD export
+    Files,
 }
 
 pub fn run(args: &BackupsArgs) -> Result<bool> {
+    let only = args.only;
     let (work, mut rows) = (report::begin(&args.options)?, Vec::new());
     let (sizes, incrementals) = if args.options.quick {
         (1, 10)
     } else {
         (args.mib.len(), 100)
     };
-    for mib in &args.mib[..sizes] {
-        let mut rig = Rig::start(&work, &std::path::absolute(&args.weed)?, *mib)?;
+    let (weed, sizes) = (std::path::absolute(&args.weed)?, &args.mib[..sizes]);
+    for mib in sizes.iter().filter(|_| only != Some(Part::Files)) {
+        let mut rig = Rig::start(&work, &weed, "backups", *mib)?;
         rig.first_backup()?;
         rig.incrementals("upload-1-percent", 100, incrementals, 2.0)?;
         rig.restore()?;
@@ -61,6 +76,23 @@ pub fn run(args: &BackupsArgs) -> Result<bool> {
         rig.incrementals("upload-0.1-percent", 1000, 3, 4.0)?;
         rig.retention()?;
         rig.worker_backups()?;
+        rig.cluster.discard_data();
+        rows.append(&mut rig.rows);
+    }
+    let mut first = None;
+    for mib in sizes.iter().filter(|_| only != Some(Part::Blocks)) {
+        if *mib < files::VOLUME_MIB_MIN || !rustix::process::geteuid().is_root() {
+            let least = files::VOLUME_MIB_MIN;
+            println!("{mib} MiB: skipping the mounts, which need root and {least} MiB");
+            continue;
+        }
+        let mut rig = Rig::start(&work, &weed, "files", *mib)?;
+        let download = rig.files(incrementals)?;
+        if let Some((first_mib, first)) = first {
+            let title = format!("download for the large file, relative to {first_mib} MiB");
+            rig.record("file-growth", &title, "", download / first, Some(1.25));
+        }
+        first = first.or(Some((mib, download)));
         rig.cluster.discard_data();
         rows.append(&mut rig.rows);
     }
@@ -98,12 +130,12 @@ fn words(line: &str) -> Vec<&str> {
 }
 
 impl Rig {
-    fn start(work: &Path, weed: &Path, mib: u64) -> Result<Self> {
+    fn start(work: &Path, weed: &Path, name: &str, mib: u64) -> Result<Self> {
         let options = format!(
             "--daemons 1 --members 1 --preallocate --disk-size {}MiB --log-size 256MiB --scrub-interval 0",
             mib * 7 / 2 + 512
         );
-        let directory = work.join(format!("backups-{mib}"));
+        let directory = work.join(format!("{name}-{mib}"));
         let cluster = Cluster::up(&directory, &words(&options))?;
         cluster.ashlar(&words("pool create main --replicas 1"))?;
         cluster.ashlar(&words(&format!("volume create v --size {mib}MiB")))?;
