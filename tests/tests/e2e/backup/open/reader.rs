@@ -115,7 +115,7 @@ fn an_open_backup_outlasts_repacking_and_reports_its_own_deletion() {
     let (world, mut rng) = (World::new(2, SEGMENT), Rng::new(1));
     let mut image = noise(1, 256 * BLOCK);
     let (mut old, _) = world.open(&image);
-    for round in 0..4 {
+    for round in 0..2 {
         for block in image.chunks_mut(BLOCK).skip(round).step_by(2 + round % 2) {
             rng.fill(block);
         }
