@@ -29,6 +29,9 @@ pub struct Event {
     pub kind: String,
     /// The RPC, condition or action.
     pub name: String,
+    /// What happened, for people. Empty if an earlier release recorded it.
+    #[serde(default)]
+    pub sentence: String,
     /// What it happened to.
     pub object: String,
     /// A description, or the error of a request.

@@ -31,7 +31,7 @@ VIEWS = [
     ("8", "backups", "Backups in the default repository"),
     ("9", "mirrors", "no mirror worker is running"),
     ("0", "trash", "mistake"),
-    ("e", "events", "DeleteVolume"),
+    ("e", "events", "moved mistake to the trash"),
     ("s", "space", "Overhead"),
     ("t", "tasks", "read-only"),
     ("b", "runbooks", "AshlarPoolFull"),
@@ -73,7 +73,7 @@ def check_views(page: Page) -> None:
     for text in "Volume pvc-1", "Claim: shop/db", "Pods: Not reported", "Waits for", "monday", "Backups in":
         expect(view).to_contain_text(text)
     expect(page.locator(".node strong").filter(has_text="node-")).to_have_text(["node-1", "node-2", "node-3"])
-    expect(page.locator(".timeline")).to_contain_text("CreateVolume")
+    expect(page.locator(".timeline")).to_contain_text("created volume pvc-1")
     expect(page.locator(".timeline")).not_to_contain_text("mistake")
     check_layout(page, "volume")
     open_form(page, "Scrub pvc-1", {})
@@ -134,7 +134,7 @@ def check_outage(page: Page, member_url: str) -> None:
         page.get_by_role("link", name="AshlarNoMetadataLeader").first.click()
         expect(view).to_contain_text("Restore quorum")
         go(page, "events")
-        expect(view).to_contain_text("CreateVolume")
+        expect(view).to_contain_text("created volume")
         page.goto(urls["url"])
         expect(page.locator("#mode")).to_have_text("Read-only")
     expect(badge).to_have_text("Unreachable")

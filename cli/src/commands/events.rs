@@ -85,11 +85,11 @@ pub async fn run(args: &EventsArgs, context: &mut Context) -> Result<()> {
     if args.follow {
         return follow(args, context, found).await;
     }
-    found
-        .events
-        .sort_by_key(|event| (event.first_unix_ms, event.id));
-    let header = ["time", "kind", "event", "object", "by", "result"].map(Column::Left);
-    let row = |event: &Event| columns(event, event.first_unix_ms).map(cell).into();
+    // By the last occurrence, so that the last request about an object is the one that counts.
+    found.events.reverse();
+    found.events.sort_by_key(|event| event.last_unix_ms);
+    let header = ["time", "kind", "event", "by", "result"].map(Column::Left);
+    let row = |event: &Event| columns(event, event.last_unix_ms).map(cell).into();
     context.output.list(&found.events, &header, row)?;
     if let omitted @ 1.. = found.total.saturating_sub(found.events.len() as u64) {
         terminal::report(
@@ -157,7 +157,7 @@ async fn follow(args: &EventsArgs, context: &mut Context, mut found: Events) -> 
     }
 }
 
-fn columns(event: &Event, unix_ms: u64) -> [String; 6] {
+fn columns(event: &Event, unix_ms: u64) -> [String; 5] {
     let mut result = Vec::new();
     match (event.ended_unix_ms, &event.outcome) {
         (Some(ended), _) => {
@@ -168,10 +168,19 @@ fn columns(event: &Event, unix_ms: u64) -> [String; 6] {
         (None, outcome) => result.extend(outcome.clone()),
     }
     if event.count > 1 {
-        let last = output::time(event.last_unix_ms);
-        result.push(format!("{} times, last at {last}", event.count));
+        let first = output::time(event.first_unix_ms);
+        result.push(format!("{} times since {first}", event.count));
     }
-    result.extend(Some(event.detail.clone()).filter(|detail| !detail.is_empty()));
+    let (sentence, remark) = match event.kind.as_str() {
+        _ if event.sentence.is_empty() => {
+            (format!("{} {}", event.name, event.object), &*event.detail)
+        }
+        // The name of its runbook.
+        "fault" => (event.sentence.clone(), &*event.name),
+        "action" => (event.sentence.clone(), ""),
+        _ => (event.sentence.clone(), &*event.detail),
+    };
+    result.extend((!remark.is_empty()).then(|| remark.to_owned()));
     let caller = event.caller.as_ref().or(event.address.as_ref());
     let caller = caller.map_or("", String::as_str);
     let by = event.user.as_ref().map(|user| format!("{user} ({caller})"));
@@ -179,8 +188,7 @@ fn columns(event: &Event, unix_ms: u64) -> [String; 6] {
     [
         output::time(unix_ms),
         event.kind.clone(),
-        event.name.clone(),
-        or_dash(&event.object),
+        sentence,
         or_dash(by.as_deref().unwrap_or(caller)),
         or_dash(&result.join("; ")),
     ]

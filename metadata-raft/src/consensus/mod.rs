@@ -7,6 +7,7 @@
 //!   Other callers get UNAVAILABLE, as without a quorum, so that attached volumes keep working.
 //! - The state lock is never held across an await.
 
+pub(crate) mod contacts;
 pub(crate) mod fault;
 pub(crate) mod log;
 mod outbox;
@@ -31,6 +32,7 @@ use openraft::errors::{LinearizableReadError, RaftError};
 use tokio::sync::{Mutex, watch};
 use tonic::Status;
 
+use self::contacts::Contacts;
 use self::fault::{Fault, Unconfirmed, no_quorum, write_fault};
 use self::log::Log;
 use self::outbox::Outbox;
@@ -88,6 +90,7 @@ pub struct Consensus {
     vitals: Arc<Vitals>,
     survey: std::sync::Mutex<Survey>,
     outbox: std::sync::Mutex<Outbox>,
+    contacts: std::sync::Mutex<Contacts>,
 }
 
 impl Consensus {
@@ -109,6 +112,7 @@ impl Consensus {
             vitals: Arc::default(),
             survey: std::sync::Mutex::default(),
             outbox: std::sync::Mutex::default(),
+            contacts: std::sync::Mutex::default(),
         }
     }
 
@@ -129,6 +133,11 @@ impl Consensus {
     /// Locks the observations that await their commit. Take no other lock while holding it.
     pub(crate) fn outbox(&self) -> MutexGuard<'_, Outbox> {
         self.outbox.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks the periods in which this member had a leader. Take no other lock while holding it.
+    pub(crate) fn contacts(&self) -> MutexGuard<'_, Contacts> {
+        self.contacts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The event log as it will be once the outbox is committed.

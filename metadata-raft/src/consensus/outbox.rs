@@ -14,9 +14,6 @@ const WAITING_MAX: usize = 2 * KEPT;
 /// The JSON of a batch stays below this, which is half of what a command may have.
 const BATCH_BYTES: usize = 64 << 10;
 
-/// Characters that are kept of a detail.
-const DETAIL_CHARS_MAX: usize = 1024;
-
 /// See the module.
 #[derive(Default)]
 pub(crate) struct Outbox {
@@ -25,8 +22,7 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    pub fn add(&mut self, mut seen: Observation) {
-        seen.detail = seen.detail.chars().take(DETAIL_CHARS_MAX).collect();
+    pub fn add(&mut self, seen: Observation) {
         if self.waiting.len() >= WAITING_MAX {
             // A dropped fault would not be observed again.
             let other = self

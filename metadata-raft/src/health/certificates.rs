@@ -15,6 +15,7 @@ pub const EXPIRES: Rule = Rule {
     wait: Duration::from_secs(60 * 60),
     impact: Ok,
     summary: "Certificates expire soon",
+    event: "the certificate of {} expires soon",
     action: "Renew the certificates. `ashlar certs show DIR` shows when one expires.",
 };
 
@@ -24,6 +25,7 @@ pub const EXPIRED: Rule = Rule {
     wait: Duration::ZERO,
     impact: Degraded,
     summary: "Certificates have expired, so new connections of these processes fail",
+    event: "the certificate of {} has expired",
     action: "Renew the certificates. The processes load them without a restart.",
 };
 

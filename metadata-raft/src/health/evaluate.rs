@@ -13,7 +13,10 @@ use ashlar_proto::ids::{DiskId, NodeId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
 
 use super::rules::{self, Rule};
-use super::status::{disk_name, is_attachment_stuck, is_behind, is_missed, node_name, volume_name};
+use super::status::{
+    Subject, disk_name, is_attachment_stuck, is_behind, is_missed, node_name, volume_name,
+    volume_subject,
+};
 use super::volume::{Status, lacks_slots, redundancy};
 use super::{certificates, space};
 use crate::leader::io_stats::IoStats;
@@ -52,7 +55,7 @@ pub struct Facts<'a> {
     /// Time since each other member responded. `None`: never to this leader.
     pub member_silence: &'a BTreeMap<u64, Option<Duration>>,
     /// The conditions from the members' own evidence, with their subjects.
-    pub member_findings: &'a [(&'static Rule, String)],
+    pub member_findings: &'a [(&'static Rule, Subject)],
     /// Whether a quorum has responded lately.
     pub in_touch: bool,
     /// The result of the last round of replica moves.
@@ -67,7 +70,7 @@ pub struct Condition {
     pub subjects: Vec<String>,
     pub count: u64,
     /// The first objects, with the volumes and nodes that each concerns.
-    pub objects: Vec<(String, About)>,
+    pub objects: Vec<(Subject, About)>,
     /// What this case adds to the rule's action.
     pub advice: String,
 }
@@ -94,7 +97,12 @@ impl Found<'_> {
         self
     }
 
-    fn add(&mut self, rule: &'static Rule, holds: bool, subject: impl FnOnce() -> String) {
+    fn add<S: Into<Subject>>(
+        &mut self,
+        rule: &'static Rule,
+        holds: bool,
+        subject: impl FnOnce() -> S,
+    ) {
         if !holds {
             return;
         }
@@ -110,9 +118,10 @@ impl Found<'_> {
         if condition.objects.len() >= EVENTS_MAX {
             return;
         }
-        let (subject, state, none) = (subject(), self.state, About::default());
+        let subject: Subject = subject().into();
+        let (state, none) = (self.state, About::default());
         if condition.subjects.len() < SUBJECTS_MAX {
-            condition.subjects.push(subject.clone());
+            condition.subjects.push(subject.to_string());
         }
         let about = match self.focus {
             Focus::Cluster => none,
@@ -131,7 +140,7 @@ impl Found<'_> {
         owner: impl FnOnce() -> String,
     ) {
         if let Some((rule, detail)) = validity.and_then(certificates::judge) {
-            self.add(rule, true, || format!("{} ({detail})", owner()));
+            self.add(rule, true, || Subject::from(owner()).note(detail));
         }
     }
 }
@@ -185,8 +194,8 @@ pub fn judge(facts: &Facts<'_>) -> Vec<Condition> {
         if let Some(other) = sets.colocated_with(volume) {
             found.on(Focus::Volume(volume.id));
             found.add(&rules::COLOCATED, true, || {
-                let (name, other) = (volume_name(state, volume), volume_name(state, other));
-                format!("{name} (with {other})")
+                let other = volume_name(state, other);
+                volume_subject(state, volume).note(format_args!("with {other}"))
             });
         }
     }
@@ -197,7 +206,7 @@ pub fn judge(facts: &Facts<'_>) -> Vec<Condition> {
     for n in 0..facts.repairs.unplaced_total as usize {
         let named = facts.repairs.unplaced.get(n);
         let named = named.and_then(|u| state.volume(VolumeId::from_slice(&u.volume_id)?));
-        let volume = || named.map_or_else(String::new, |volume| volume_name(state, volume));
+        let volume = || named.map_or_else(Subject::default, |volume| volume_subject(state, volume));
         found.on(named.map_or(Focus::Cluster, |volume| Focus::Volume(volume.id)));
         found.add(&rules::UNPLACED, true, volume);
     }
@@ -236,12 +245,20 @@ pub fn judge(facts: &Facts<'_>) -> Vec<Condition> {
         .collect()
 }
 
+/// The members that do not respond to the leader.
+pub(super) fn members_down(view: &View<'_>, silence: &BTreeMap<u64, Option<Duration>>) -> Vec<u64> {
+    let led_for = view.liveness.led_for(view.now);
+    let down = silence
+        .iter()
+        .filter(|(_, s)| s.unwrap_or(led_for) > MEMBER_SILENT);
+    down.map(|(id, _)| *id).collect()
+}
+
 fn judge_members(found: &mut Found<'_>, facts: &Facts<'_>) {
-    let led_for = facts.view.liveness.led_for(facts.view.now);
+    let down = members_down(facts.view, facts.member_silence);
     let mut is_any_down = false;
     for member in facts.members {
-        let silence = facts.member_silence.get(&member.id);
-        let is_down = silence.is_some_and(|s| s.unwrap_or(led_for) > MEMBER_SILENT);
+        let is_down = down.contains(&member.id);
         let name = || format!("member {} at {}", member.id, member.address);
         found.add(&rules::MEMBER_DOWN, is_down, name);
         is_any_down |= is_down;
@@ -259,7 +276,7 @@ fn judge_members(found: &mut Found<'_>, facts: &Facts<'_>) {
 
 fn judge_disk(found: &mut Found<'_>, facts: &Facts<'_>, disk: &Disk) {
     let view = facts.view;
-    let name = || disk_name(view, disk.id);
+    let name = || Subject::from(disk_name(view, disk.id));
     let failed = view.liveness.disk(disk.id).failed;
     let file = view.disk_file(disk.id);
     let lacks_space = file.is_some_and(|file| file.file_system_full);
@@ -268,8 +285,8 @@ fn judge_disk(found: &mut Found<'_>, facts: &Facts<'_>, disk: &Disk) {
     if let Some(file) = file {
         found.add(&rules::FILE_MISSING, file.missing, || {
             match file.restore_error.as_str() {
-                "" => format!("{} (being restored)", name()),
-                error => format!("{} (cannot be restored: {error})", name()),
+                "" => name().note("being restored"),
+                error => name().note(format_args!("cannot be restored: {error}")),
             }
         });
         found.add(&rules::FILE_IN_MEMORY, file.in_memory, name);
@@ -279,8 +296,8 @@ fn judge_disk(found: &mut Found<'_>, facts: &Facts<'_>, disk: &Disk) {
         !failed && !view.is_served(disk.id) && view.liveness.node_alive(view.now, disk.node);
     found.add(&rules::DISK_DOWN, is_down, || {
         match view.liveness.is_hung(disk.id) {
-            true => format!("{} (hung)", name()),
-            false => format!("{} (not reported by its daemon)", name()),
+            true => name().note("hung"),
+            false => name().note("not reported by its daemon"),
         }
     });
     let is_full = is_nearly_full(view, disk) || planted(PlantedBug::HealthyDisksReported);
@@ -304,21 +321,21 @@ fn judge_data_paths(found: &mut Found<'_>, view: &View<'_>) {
             let address = view.state.disk(*disk).map_or("", |d| &d.data_address);
             let address = DataAddress::parse(address).host_port;
             let (name, symptom) = (disk_name(view, *disk), failure.symptom());
-            format!("{name} at {address} ({symptom})")
+            Subject::from(format!("{name} at {address}")).note(symptom)
         });
     }
     for (node, failure) in &verdict.isolated {
         found.on(Focus::Nodes(*node, None));
         found.add(&rules::PATH_BROKEN, true, || {
             let (name, symptom) = (node_name(view, *node), failure.symptom());
-            format!("{name} reaches no other node ({symptom})")
+            Subject::from(format!("{name} reaches no other node")).note(symptom)
         });
     }
     for ((from, to), failure) in &verdict.broken {
         found.on(Focus::Nodes(*from, Some(*to)));
         found.add(&rules::PATH_BROKEN, true, || {
             let (from, to) = (node_name(view, *from), node_name(view, *to));
-            format!("{from} cannot reach {to} ({})", failure.symptom())
+            Subject::from(format!("{from} cannot reach {to}")).note(failure.symptom())
         });
     }
 }
@@ -333,7 +350,7 @@ fn judge_pool(found: &mut Found<'_>, view: &View<'_>, pool: &Pool) {
             let is_confined = zones::is_confined(state, volume, expected);
             found.on(Focus::Volume(volume.id));
             found.add(&rules::ZONES_UNUSED, is_confined, || {
-                volume_name(state, volume)
+                volume_subject(state, volume)
             });
         }
     }
@@ -355,7 +372,7 @@ fn judge_pool(found: &mut Found<'_>, view: &View<'_>, pool: &Pool) {
 }
 
 fn judge_replicas(found: &mut Found<'_>, view: &View<'_>, volume: &Volume) {
-    let name = || volume_name(view.state, volume);
+    let name = || volume_subject(view.state, volume);
     let status = redundancy(view, volume).status;
     found.add(&rules::UNAVAILABLE, status == Status::Unavailable, name);
     found.add(&rules::WAITS, status == Status::Waiting, name);
@@ -371,12 +388,12 @@ fn judge_replicas(found: &mut Found<'_>, view: &View<'_>, volume: &Volume) {
 
 fn judge_use(found: &mut Found<'_>, facts: &Facts<'_>, volume: &Volume) {
     let (view, state) = (facts.view, facts.view.state);
-    let name = || volume_name(state, volume);
+    let name = || volume_subject(state, volume);
     let is_abandoned = view.lock_abandoned_for(volume).is_some();
     found.add(&rules::LOCKED, is_abandoned, name);
     if let Some(node) = lost_pin(state, volume) {
         found.add(&rules::PINNED_NODE_GONE, true, || {
-            format!("{} (node {node})", name())
+            name().note(format_args!("node {node}"))
         });
     }
     let consumers = &view.liveness.consumers;
@@ -384,12 +401,12 @@ fn judge_use(found: &mut Found<'_>, facts: &Facts<'_>, volume: &Volume) {
     found.add(&rules::SHARE_UNSERVED, is_unserved, name);
     if let Some(refused) = consumers.refused(view.now, volume) {
         found.add(&rules::PUBLISH_REFUSED, refused.is_blocked(), || {
-            format!("{} (for node {})", name(), refused.node)
+            name().note(format_args!("for node {}", refused.node))
         });
     }
     if let Some(primary) = state.writer(volume) {
         found.add(&rules::STUCK, is_attachment_stuck(view, volume), || {
-            format!("{} (attached by {})", name(), primary.client_name)
+            name().note(format_args!("attached by {}", primary.client_name))
         });
     }
     let troubles = || view.troubles(volume).map(|(_, trouble)| trouble);

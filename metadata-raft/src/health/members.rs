@@ -6,6 +6,7 @@ use ashlar_platform::input::size;
 
 use super::certificates;
 use super::rules::Rule;
+use super::status::Subject;
 use crate::consensus::Consensus;
 use crate::consensus::survey::MemberFault;
 use crate::dashboard::view::ClusterHealth::{Degraded, Ok};
@@ -16,6 +17,7 @@ pub const DISK_STALLED: Rule = Rule {
     wait: Duration::from_secs(60),
     impact: Degraded,
     summary: "The disks of metadata members hang or fail, so these members store no commands",
+    event: "the disk of {} hangs or fails",
     action: "Check the kernel log on the member's node. Repair the disk, or replace the member.",
 };
 
@@ -25,6 +27,7 @@ pub const DISK_FULL: Rule = Rule {
     wait: Duration::from_secs(60),
     impact: Degraded,
     summary: "The file systems of metadata members are full or nearly out of space",
+    event: "the file system of {} is nearly full",
     action: "Free space beside the member's data directory, or grow its volume. A member exits \
              when it cannot write.",
 };
@@ -35,6 +38,7 @@ pub const RECOVERING: Rule = Rule {
     wait: Duration::from_secs(5 * 60),
     impact: Degraded,
     summary: "Metadata members have lost data, and do not vote until they have recovered it",
+    event: "{} is recovering lost data",
     action: "Keep the other members running: the recovery is automatic. Check the member's disk.",
 };
 
@@ -44,6 +48,7 @@ pub const PARTITION: Rule = Rule {
     wait: Duration::from_secs(5 * 60),
     impact: Degraded,
     summary: "Metadata members cannot reach other members that are running",
+    event: "{} is cut off from other members",
     action: "Check firewalls, network policies, DNS and the MTU between the named members.",
 };
 
@@ -53,6 +58,7 @@ pub const CLOCK_SKEW: Rule = Rule {
     wait: Duration::from_secs(5 * 60),
     impact: Degraded,
     summary: "The clocks of metadata members are wrong",
+    event: "{} has a wrong clock",
     action: "Repair time synchronization (NTP) on the member's node.",
 };
 
@@ -62,17 +68,21 @@ pub const DISK_SLOW: Rule = Rule {
     wait: Duration::from_secs(10 * 60),
     impact: Ok,
     summary: "The disks of metadata members sync slowly, which delays commands and failovers",
+    event: "the disk of {} syncs slowly",
     action: "Move the member's data directory to a faster disk, or other load off that disk.",
 };
 
 /// The rules that hold, each with a subject that names the member.
-pub(crate) fn findings(consensus: &Consensus) -> Vec<(&'static Rule, String)> {
+pub(crate) fn findings(consensus: &Consensus) -> Vec<(&'static Rule, Subject)> {
     let members = consensus.cluster().members;
     let survey = consensus.survey();
     let findings = survey.faults().filter_map(|(id, fault)| {
         let address = &members.iter().find(|member| member.id == id)?.address;
         let (rule, detail) = describe(fault)?;
-        Some((rule, format!("member {id} at {address} ({detail})")))
+        Some((
+            rule,
+            Subject::from(format!("member {id} at {address}")).note(detail),
+        ))
     });
     findings.collect()
 }

@@ -30,6 +30,7 @@ use ashlar_platform::observe::Scrape;
 use ashlar_proto::rpc::metadata as pb;
 
 use self::evaluate::{Condition, Facts};
+use self::status::Subject;
 pub use self::volume::{Status, VolumeHealth, volume_health};
 pub(crate) use self::volume::{health_message, is_snapshot_unavailable, redundancy};
 use crate::context::Context;
@@ -38,7 +39,7 @@ use crate::leader::io_stats::IoStats;
 use crate::leader::liveness::{GRACE, View};
 use crate::leader::onsets::Onsets;
 use crate::metrics;
-use crate::model::events::{Kind, Observation};
+use crate::model::events::{About, Kind, Observation};
 
 /// The conditions of nodes, disks, data paths, pools and volumes, without their durations. It reads
 /// no clock and does no I/O.
@@ -81,15 +82,34 @@ pub(crate) fn faults(cx: &Context) -> Vec<Observation> {
     let mut faults = Vec::new();
     for Condition { rule, objects, .. } in with_conditions(cx, |_, conditions| conditions) {
         for (subject, about) in objects {
-            // The part in parentheses may change while the fault lasts.
-            let (object, note) = subject.split_at(subject.find(" (").unwrap_or(subject.len()));
-            faults.push(Observation {
-                detail: format!("{}{note}", rule.summary),
-                ..Observation::new(Kind::Fault, rule.name, object.into(), about, now_unix_ms)
-            });
+            faults.push(fault(rule, subject, about, now_unix_ms));
         }
     }
     faults
+}
+
+/// The start of a time without a leader that has a quorum.
+pub(crate) fn no_quorum_fault(unix_ms: u64) -> Observation {
+    fault(
+        &rules::NO_QUORUM,
+        Subject::default(),
+        About::default(),
+        unix_ms,
+    )
+}
+
+fn fault(rule: &rules::Rule, subject: Subject, about: About, unix_ms: u64) -> Observation {
+    let Subject { object, notes } = subject;
+    let sentence = rule.event.replace("{}", &object) + &notes;
+    let seen = Observation::new(Kind::Fault, rule.name, object, about, unix_ms);
+    seen.detailed(&format!("{}{notes}", rule.summary))
+        .saying(&sentence)
+}
+
+/// The ids of the members that do not respond to the leader.
+pub(crate) fn members_down(cx: &Context) -> Vec<u64> {
+    let silence = cx.consensus.member_silence();
+    cx.with_view(|_, view| evaluate::members_down(view, &silence))
 }
 
 fn with_conditions<T>(cx: &Context, f: impl FnOnce(&View<'_>, Vec<Condition>) -> T) -> T {

@@ -19,6 +19,8 @@ pub struct Rule {
     /// The health of a cluster with this condition. `Ok` makes the rule an advisory.
     pub impact: ClusterHealth,
     pub summary: &'static str,
+    /// The sentence of an event. `{}` stands for its object.
+    pub event: &'static str,
     /// The operator's next step.
     pub action: &'static str,
 }
@@ -29,6 +31,7 @@ pub const NO_QUORUM: Rule = Rule {
     wait: Duration::from_secs(60),
     impact: Impaired,
     summary: "The metadata leader has lost its quorum",
+    event: "the metadata cluster has no leader with a quorum",
     action: "Start the missing metadata members, or restore the network between them.",
 };
 
@@ -38,6 +41,7 @@ pub const UNAVAILABLE: Rule = Rule {
     wait: Duration::from_secs(60),
     impact: Impaired,
     summary: "Volumes have no in-sync replica on a live disk",
+    event: "volume {} has no in-sync replica on a live disk",
     action: "Bring back a disk or node that `ashlar volume explain VOLUME` names.",
 };
 
@@ -47,6 +51,7 @@ pub const ROLLED_BACK: Rule = Rule {
     wait: Duration::from_secs(60),
     impact: Degraded,
     summary: "Replicas are corrupt or were rolled back, and are not read",
+    event: "a replica of {} is corrupt or was rolled back",
     action: "Wait for the rebuild. If no other replica is left, see `ashlar replica promote`.",
 };
 
@@ -56,6 +61,7 @@ pub const WAITS: Rule = Rule {
     wait: Duration::from_secs(60),
     impact: Impaired,
     summary: "Volumes have too few replicas in sync: their writes wait",
+    event: "writes to {} wait for in-sync replicas",
     action: "Bring back the disks that `ashlar volume explain VOLUME` names.",
 };
 
@@ -65,6 +71,7 @@ pub const STALLED: Rule = Rule {
     wait: Duration::from_secs(30),
     impact: Impaired,
     summary: "Volumes complete no requests, or do not finish opening",
+    event: "volume {} completes no requests, or does not finish opening",
     action: "Check `ashlar volume explain VOLUME` and the log of the volume's nbd-client.",
 };
 
@@ -74,6 +81,7 @@ pub const NO_SLOTS: Rule = Rule {
     wait: Duration::from_secs(60),
     impact: Impaired,
     summary: "Volumes cannot be written, because their disks have no free replica slot",
+    event: "the disks of {} have no free replica slot",
     action: "Move their replicas with `ashlar replica move VOLUME DISK`, add disks, or delete \
              unused volumes.",
 };
@@ -84,6 +92,7 @@ pub const ERRORS: Rule = Rule {
     wait: Duration::ZERO,
     impact: Degraded,
     summary: "Requests to volumes fail",
+    event: "requests to {} fail",
     action: "Check for full disks with `ashlar disk list`, then the log of the volume's \
              nbd-client.",
 };
@@ -94,6 +103,7 @@ pub const UNMENDED: Rule = Rule {
     wait: Duration::from_secs(5 * 60),
     impact: Degraded,
     summary: "Scrubs found blocks that no replica has intact",
+    event: "volume {} has blocks that no replica has intact",
     action: "See `ashlar scrub status VOLUME`. Rewrite the blocks, or restore a snapshot or \
              backup.",
 };
@@ -104,6 +114,7 @@ pub const DISK_FAILED: Rule = Rule {
     wait: Duration::from_secs(60),
     impact: Degraded,
     summary: "Disks failed",
+    event: "disk {} has failed",
     action: "Replace the disks. Their replicas move to other disks automatically.",
 };
 
@@ -113,6 +124,7 @@ pub const FILE_MISSING: Rule = Rule {
     wait: Duration::ZERO,
     impact: Degraded,
     summary: "Disk files were deleted, renamed or replaced while in use",
+    event: "disk file {} was deleted, renamed or replaced",
     action: "Do not restart their storage daemons or nodes. Each daemon restores its file, which \
              needs free space for a copy of the data.",
 };
@@ -123,6 +135,7 @@ pub const HOST_FULL: Rule = Rule {
     wait: Duration::from_secs(60),
     impact: Degraded,
     summary: "Disk files cannot be written, because the file system below them is full",
+    event: "the file system below disk {} is full",
     action: "Free space on those nodes, but keep the disk files. The disks return within about a \
              minute.",
 };
@@ -133,6 +146,7 @@ pub const POOL_FULL: Rule = Rule {
     wait: Duration::from_secs(5 * 60),
     impact: Degraded,
     summary: "Pools have no space for a new volume, and writes fail once a disk is full",
+    event: "pool {} is full",
     action: "Add disks, delete volumes or snapshots, or run fstrim in the volumes.",
 };
 
@@ -142,6 +156,7 @@ pub const MEMBER_DOWN: Rule = Rule {
     wait: Duration::from_secs(5 * 60),
     impact: Degraded,
     summary: "Metadata members do not respond to the leader",
+    event: "{} does not respond to the leader",
     action: "Start them. If one is gone for good, add a new member and run `ashlar cluster \
              remove-member ID`.",
 };
@@ -152,6 +167,7 @@ pub const NODE_SILENT: Rule = Rule {
     wait: Duration::from_secs(5 * 60),
     impact: Degraded,
     summary: "Storage nodes send no heartbeats",
+    event: "node {} sends no heartbeats",
     action: "Start the node or its storage daemon, and check its network and its log.",
 };
 
@@ -161,6 +177,7 @@ pub const DISK_DOWN: Rule = Rule {
     wait: Duration::from_secs(5 * 60),
     impact: Degraded,
     summary: "Disks of running nodes are hung or missing",
+    event: "disk {} is down",
     action: "Check the kernel log and the storage daemon's log on the node.",
 };
 
@@ -170,6 +187,7 @@ pub const DISK_UNREACHABLE: Rule = Rule {
     wait: Duration::from_secs(5 * 60),
     impact: Degraded,
     summary: "No other node reaches these disks on the data path",
+    event: "no other node reaches disk {}",
     action: "Check the firewall, MTU, certificate and data address of their nodes. The disks take \
              no replicas, and theirs are replaced like those of an offline disk.",
 };
@@ -180,6 +198,7 @@ pub const PATH_BROKEN: Rule = Rule {
     wait: Duration::from_secs(5 * 60),
     impact: Degraded,
     summary: "Nodes or clients cannot reach disks that are online",
+    event: "{}",
     action: "Check the firewalls, routes, MTU and certificates between them.",
 };
 
@@ -189,6 +208,7 @@ pub const UNKNOWN_REPLICAS: Rule = Rule {
     wait: Duration::from_secs(5 * 60),
     impact: Degraded,
     summary: "Disks hold replicas that the metadata does not know; they are kept",
+    event: "the metadata does not know the replica of {}",
     action: "If volumes are missing, run `ashlar metadata recover --from-disks`. Otherwise see \
              `ashlar replica unknown`.",
 };
@@ -199,6 +219,7 @@ pub const DEGRADED: Rule = Rule {
     wait: Duration::from_secs(15 * 60),
     impact: Degraded,
     summary: "Volumes lack replicas",
+    event: "volume {} lacks replicas",
     action: "Follow the rebuilds with `ashlar cluster repairs`, or see what one waits for with \
              `ashlar volume explain VOLUME`.",
 };
@@ -209,6 +230,7 @@ pub const STUCK: Rule = Rule {
     wait: Duration::from_secs(10 * 60),
     impact: Degraded,
     summary: "Volumes are attached to clients or nodes that are unreachable",
+    event: "the client of {} is unreachable",
     action: "Bring the client back. If it is gone for good, run `ashlar volume detach VOLUME`.",
 };
 
@@ -218,6 +240,7 @@ pub const PUBLISH_REFUSED: Rule = Rule {
     wait: Duration::from_secs(5 * 60),
     impact: Degraded,
     summary: "Nodes keep requesting volumes that cannot be published to them",
+    event: "volume {} cannot be published",
     action: "See the cause with `ashlar volume explain VOLUME`.",
 };
 
@@ -227,6 +250,7 @@ pub const PINNED_NODE_GONE: Rule = Rule {
     wait: Duration::from_secs(15 * 60),
     impact: Degraded,
     summary: "Volumes are pinned to a node that was deleted, so their pods cannot start",
+    event: "volume {} is pinned to a deleted node",
     action: "Bring the node back under its name, delete the claim and its volume, or recreate the \
              PersistentVolume without its node affinity.",
 };
@@ -237,6 +261,7 @@ pub const SHARE_UNSERVED: Rule = Rule {
     wait: Duration::from_secs(60),
     impact: Impaired,
     summary: "RWX file systems in use have no NFS server",
+    event: "the RWX file system of {} has no NFS server",
     action: "See the cause with `ashlar volume explain VOLUME`.",
 };
 
@@ -246,6 +271,7 @@ pub const COLOCATED: Rule = Rule {
     wait: Duration::from_secs(15 * 60),
     impact: Ok,
     summary: "Volumes that should be in different failure domains share one",
+    event: "volume {} shares a failure domain with another of its set",
     action: "They move apart once another domain has space. For pinned or local volumes, give the \
              pods an anti-affinity.",
 };
@@ -256,6 +282,7 @@ pub const LOCKED: Rule = Rule {
     wait: Duration::from_secs(5 * 60),
     impact: Impaired,
     summary: "Volumes are locked by an interrupted revert, restore or import",
+    event: "volume {} is locked by an interrupted revert, restore or import",
     action: "`ashlar volume explain VOLUME` says whether the cluster rolls it back. Otherwise repeat \
              the interrupted command.",
 };
@@ -266,6 +293,7 @@ pub const NOT_SERVED: Rule = Rule {
     wait: Duration::from_secs(15 * 60),
     impact: Ok,
     summary: "Storage daemons do not serve some of their disks",
+    event: "a disk is not served on {}",
     action: "Correct each reason, or take the disk out of the daemon's configuration.",
 };
 
@@ -275,6 +303,7 @@ pub const MIRROR_SPLIT: Rule = Rule {
     wait: Duration::ZERO,
     impact: Degraded,
     summary: "Mirrored volumes were written in both clusters, and are no longer replicated",
+    event: "mirror {} was written in both clusters",
     action: "Demote and resync the mirror in the cluster whose changes are to be discarded.",
 };
 
@@ -284,6 +313,7 @@ pub const MIRROR_LAG: Rule = Rule {
     wait: Duration::from_secs(300),
     impact: Degraded,
     summary: "The standby of a mirror has no recent point",
+    event: "the standby of mirror {} has no recent point",
     action: "See the cause with `ashlar mirror status NAME` in both clusters.",
 };
 
@@ -293,6 +323,7 @@ pub const SCHEDULE: Rule = Rule {
     wait: Duration::ZERO,
     impact: Degraded,
     summary: "Scheduled snapshots or backups were not made",
+    event: "schedule {} has missed a run",
     action: "See the cause with `ashlar schedule show NAME`. The next successful run clears this condition.",
 };
 
@@ -302,6 +333,7 @@ pub const BACKUP_CORRUPT: Rule = Rule {
     wait: Duration::ZERO,
     impact: Degraded,
     summary: "A schedule keeps backups that cannot be restored in full",
+    event: "schedule {} keeps a corrupt backup",
     action: "See which with `ashlar schedule show NAME`, and check the object store.",
 };
 
@@ -311,6 +343,7 @@ pub const NO_ZONES: Rule = Rule {
     wait: Duration::from_secs(15 * 60),
     impact: Degraded,
     summary: "Pools spread replicas by zone, but have disks on nodes without a zone",
+    event: "node {} has no zone",
     action: "Give each node the label topology.kubernetes.io/zone, and restart its storage daemon.",
 };
 
@@ -320,6 +353,7 @@ pub const ZONES_UNUSED: Rule = Rule {
     wait: Duration::from_secs(15 * 60),
     impact: Ok,
     summary: "Volumes are in fewer zones than their pool has",
+    event: "volume {} is in fewer zones than its pool has",
     action: "Choose with `ashlar pool update POOL --spread-zones true|false`. If it is on, add space in the other zones.",
 };
 
@@ -329,6 +363,7 @@ pub const UNPLACED: Rule = Rule {
     wait: Duration::from_secs(15 * 60),
     impact: Ok,
     summary: "Replicas must move off their disks, but no other disk is eligible",
+    event: "no disk can take a replica that must move: {}",
     action: "See the reason with `ashlar cluster repairs`. Add or uncordon disks.",
 };
 
@@ -338,6 +373,7 @@ pub const DISK_FULL: Rule = Rule {
     wait: Duration::from_secs(15 * 60),
     impact: Ok,
     summary: "Disks are nearly full",
+    event: "disk {} is nearly full",
     action: "Add disks, delete volumes or snapshots, or run fstrim in the volumes.",
 };
 
@@ -347,6 +383,7 @@ pub const FILE_IN_MEMORY: Rule = Rule {
     wait: Duration::from_secs(15 * 60),
     impact: Ok,
     summary: "Disk files are on tmpfs, and a reboot erases them",
+    event: "disk file {} is on tmpfs",
     action: "Move their replicas to persistent storage with `ashlar disk replace`.",
 };
 
@@ -356,6 +393,7 @@ pub const FILE_COPY_ON_WRITE: Rule = Rule {
     wait: Duration::from_secs(15 * 60),
     impact: Ok,
     summary: "Disk files are copy-on-write, and can take more space than their size",
+    event: "disk file {} is copy-on-write",
     action: "Use `ashlar disk replace`: on btrfs with a new file, and elsewhere with a device.",
 };
 
@@ -365,6 +403,7 @@ pub const SLOW: Rule = Rule {
     wait: Duration::from_secs(10 * 60),
     impact: Ok,
     summary: "Requests to volumes are slow",
+    event: "requests to {} are slow",
     action: "Look for a slow or busy disk with `ashlar top`.",
 };
 
@@ -374,6 +413,7 @@ pub const BAD_BLOCKS: Rule = Rule {
     wait: Duration::ZERO,
     impact: Ok,
     summary: "Disks returned bad blocks",
+    event: "disk {} returned bad blocks",
     action: "The blocks are repaired from other replicas. Replace a disk that does it again.",
 };
 

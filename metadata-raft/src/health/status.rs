@@ -1,5 +1,7 @@
 //! Status and names of single nodes, disks and volumes.
 
+use std::fmt::{self, Display};
+
 use ashlar_proto::ids::{DiskId, NodeId};
 
 use crate::cron::Times;
@@ -30,16 +32,50 @@ pub(crate) fn disk_name(view: &View<'_>, disk: DiskId) -> String {
     }
 }
 
-/// A volume's name. A hidden volume may share it with another, so it is marked.
-pub(crate) fn volume_name(state: &State, volume: &Volume) -> String {
+/// The object of a condition. Its notes may change while the condition lasts.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Subject {
+    pub object: String,
+    /// Each is in parentheses, after a space.
+    pub notes: String,
+}
+
+impl Subject {
+    pub fn note(mut self, note: impl Display) -> Self {
+        self.notes += &format!(" ({note})");
+        self
+    }
+}
+
+impl From<String> for Subject {
+    fn from(object: String) -> Self {
+        let notes = String::new();
+        Self { object, notes }
+    }
+}
+
+impl Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", self.object, self.notes)
+    }
+}
+
+/// A hidden volume may share its name with another, so it is marked.
+pub(crate) fn volume_subject(state: &State, volume: &Volume) -> Subject {
+    let subject = Subject::from(volume.name.clone());
     match (volume.hidden, state.trash_entry(volume.id)) {
         (false, _) => match volume.claim() {
-            Some(claim) => format!("{} (claim {claim})", volume.name),
-            None => volume.name.clone(),
+            Some(claim) => subject.note(format_args!("claim {claim}")),
+            None => subject,
         },
-        (true, Some(_)) => format!("{} (in the trash)", volume.name),
-        (true, None) => format!("{} (deleted)", volume.name),
+        (true, Some(_)) => subject.note("in the trash"),
+        (true, None) => subject.note("deleted"),
     }
+}
+
+/// [`volume_subject`] as text.
+pub(crate) fn volume_name(state: &State, volume: &Volume) -> String {
+    volume_subject(state, volume).to_string()
 }
 
 /// Why a disk is not alive, as the predicate of a sentence.

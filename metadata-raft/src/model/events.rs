@@ -5,6 +5,8 @@
 //! - Every change gives its event the next revision, which readers use as their cursor.
 //! - Events are stored as JSON, and grow like `VolumeRecord` (docs/internals/metadata.md,
 //!   "Extensions").
+//! - Fingerprints and sentences share the stored strings `object` and `detail`, so that members of
+//!   every release since level 8 accept them and fold them alike. Only this file knows that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -52,7 +54,8 @@ pub(crate) struct Topic {
     pub kind: Kind,
     /// The RPC, condition or action.
     pub name: String,
-    pub object: String,
+    /// [`Self::object`], and perhaps [`SEPARATOR`] and a fingerprint.
+    object: String,
     /// The role and name in the certificate of a request's caller. [`ACTS_FOR`] and a person may
     /// follow the name.
     pub caller: Option<(String, String)>,
@@ -63,7 +66,41 @@ pub(crate) struct Topic {
 
 const ACTS_FOR: &str = " for ";
 
+/// ASCII's unit separator. It is removed from the parts that it separates.
+const SEPARATOR: char = '\u{1f}';
+
+/// Characters that are kept of a detail, and of a sentence.
+const DETAIL_CHARS_MAX: usize = 1024;
+const SENTENCE_CHARS_MAX: usize = 500;
+
+fn parts(stored: &str) -> (&str, &str) {
+    stored.split_once(SEPARATOR).unwrap_or((stored, ""))
+}
+
+fn storable(text: &str, chars_max: usize) -> String {
+    let chars = text.chars().filter(|c| *c != SEPARATOR);
+    chars.take(chars_max).collect()
+}
+
+/// A sentence within its length limit.
+pub(crate) fn abridged(sentence: &str) -> String {
+    match sentence.chars().nth(SENTENCE_CHARS_MAX) {
+        Some(_) => storable(sentence, SENTENCE_CHARS_MAX - 3) + "...",
+        None => storable(sentence, SENTENCE_CHARS_MAX),
+    }
+}
+
 impl Topic {
+    /// What it happened to.
+    pub fn object(&self) -> &str {
+        parts(&self.object).0
+    }
+
+    /// Keeps observations with different values apart (E3).
+    pub fn set_fingerprint(&mut self, fingerprint: u32) {
+        self.object = format!("{}{SEPARATOR}{fingerprint:08x}", self.object());
+    }
+
     pub fn set_caller(&mut self, role: &str, name: &str, user: Option<&str>) {
         let name = user.map_or_else(|| name.to_owned(), |user| [name, ACTS_FOR, user].concat());
         self.caller = Some((role.to_owned(), name));
@@ -93,7 +130,8 @@ pub(crate) struct About {
 pub(crate) struct Observation {
     pub topic: Topic,
     pub unix_ms: u64,
-    pub detail: String,
+    /// [`Self::detail`], [`SEPARATOR`] and [`Self::sentence`].
+    detail: String,
     /// The network address of a request's caller.
     pub address: String,
     pub ends: bool,
@@ -246,7 +284,7 @@ impl Observation {
             topic: Topic {
                 kind,
                 name: name.to_owned(),
-                object,
+                object: object.replace(SEPARATOR, ""),
                 caller: None,
                 outcome: String::new(),
                 about,
@@ -256,6 +294,38 @@ impl Observation {
             address: String::new(),
             ends: false,
         }
+    }
+
+    /// The end of a fault.
+    pub fn end(topic: Topic, unix_ms: u64) -> Self {
+        Self {
+            topic,
+            unix_ms,
+            detail: String::new(),
+            address: String::new(),
+            ends: true,
+        }
+    }
+
+    /// A description, or the error of a request.
+    pub fn detail(&self) -> &str {
+        parts(&self.detail).0
+    }
+
+    /// What happened, for people. Empty if an earlier release observed it.
+    pub fn sentence(&self) -> &str {
+        parts(&self.detail).1
+    }
+
+    pub fn detailed(self, detail: &str) -> Self {
+        let detail = storable(detail, DETAIL_CHARS_MAX);
+        let detail = format!("{detail}{SEPARATOR}{}", self.sentence());
+        Self { detail, ..self }
+    }
+
+    pub fn saying(self, sentence: &str) -> Self {
+        let detail = format!("{}{SEPARATOR}{}", self.detail(), abridged(sentence));
+        Self { detail, ..self }
     }
 }
 
@@ -317,6 +387,19 @@ mod tests {
         record(&mut copy, &some[1..]);
         assert!(copy.events.iter().eq(state.events.iter()));
         assert!(copy.events.iter().map(|e| e.count).eq([1, 2]));
+    }
+
+    #[test]
+    fn input_can_neither_forge_a_sentence_nor_exceed_the_bounds() {
+        let input = format!("a{SEPARATOR}{}", "b".repeat(9999));
+        let mut seen = seen(Kind::Request, &input, 0, false).detailed(&input);
+        assert_eq!(
+            (seen.sentence(), seen.detail().len()),
+            ("", DETAIL_CHARS_MAX)
+        );
+        seen.topic.set_fingerprint(7);
+        assert_eq!(seen.topic.object(), input.replace(SEPARATOR, ""));
+        assert_eq!(seen.saying(&input).sentence().len(), SENTENCE_CHARS_MAX);
     }
 
     #[test]

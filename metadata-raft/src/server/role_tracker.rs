@@ -94,19 +94,29 @@ fn current_role(cx: &Context, contact: &Contact) -> Role {
     let alone = leads && voters.next() == Some(cx.consensus.id()) && voters.next().is_none();
     drop(voters);
     drop(metrics);
-    let in_touch = if alone {
-        true
-    } else if leads {
+    let now = Instant::now();
+    let (term, acked) = {
         let all = cx.consensus.raft().metrics();
-        let acked = all.borrow_watched().last_quorum_acked;
-        acked.is_some_and(|at| at.into_inner().elapsed() < OUT_OF_TOUCH)
-    } else {
-        let now = Instant::now();
-        // A member that has just started gets the full timeout.
-        let silence = contact.silence(now).unwrap_or_else(|| contact.age(now));
-        leader.is_some() && silence < OUT_OF_TOUCH
+        let all = all.borrow_watched();
+        (all.current_term, all.last_quorum_acked)
     };
-    let leading_term = leads.then(|| cx.consensus.raft().metrics().borrow_watched().current_term);
+    let silence = if alone {
+        Some(Duration::ZERO)
+    } else if leads {
+        acked.map(|at| at.into_inner().elapsed())
+    } else {
+        contact.silence(now)
+    };
+    // A follower that has just started gets the full timeout.
+    let waited = silence.or_else(|| (!leads).then(|| contact.age(now)));
+    let in_touch = leader.is_some() && waited.is_some_and(|waited| waited < OUT_OF_TOUCH);
+    if let Some(at) = silence
+        .filter(|_| in_touch)
+        .and_then(|s| now.checked_sub(s))
+    {
+        cx.consensus.contacts().note(term, leads, at);
+    }
+    let leading_term = leads.then_some(term);
     Role {
         leader,
         leading_term,

@@ -14,6 +14,8 @@ function entry(event) {
   const { name, outcome, count, first_unix_ms: first, last_unix_ms: last, ended_unix_ms: ended } = event;
   const isFault = event.kind === "fault";
   const state = isFault || outcome === null || outcome === "OK" ? (outcome ?? "") : "failed";
+  const label = isFault && name.startsWith("Ashlar") ? runbookLink(name) : name;
+  const { sentence } = event;
   const facts = [
     event.kind,
     event.caller && `by ${event.caller}`,
@@ -28,10 +30,11 @@ function entry(event) {
     h(
       "div",
       {},
-      h("strong", {}, isFault && name.startsWith("Ashlar") ? runbookLink(name) : name),
-      ` ${event.object} `,
+      h("strong", {}, sentence || label),
+      " ",
+      sentence ? isFault && [label, " "] : `${event.object} `,
       outcome && pill(state, outcome),
-      h("div", {}, event.detail),
+      h("div", {}, (!sentence || state === "failed") && event.detail),
       soft(facts.filter(Boolean).join(", ")),
     ),
   );
@@ -67,13 +70,13 @@ export const audit = {
       date(e.unix_ms),
       [e.name ? `${e.role} ${e.name}` : "–", e.user && ` for ${e.user}`],
       e.method,
-      e.object,
+      e.sentence || e.object,
       [pill(e.outcome), soft(e.why)],
     ]);
     return [
       table(
         "Audit log, newest first",
-        [["Time"], ["Caller", "name"], ["Operation"], ["Object", "name"], ["Outcome", "name"]],
+        [["Time"], ["Caller", "name"], ["Operation"], ["Request", "name"], ["Outcome", "name"]],
         rows,
         "None.",
       ),

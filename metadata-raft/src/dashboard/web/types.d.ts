@@ -168,6 +168,8 @@ export interface Schedule {
 export interface LogEvent {
   kind: string;
   name: string;
+  /** Empty or absent if an earlier release recorded it. */
+  sentence?: string;
   object: string;
   detail: string;
   caller: string | null;
@@ -213,6 +215,7 @@ export interface Responses {
       name: string;
       user: string | null;
       method: string;
+      sentence?: string;
       object: string;
       outcome: string;
       why: string;

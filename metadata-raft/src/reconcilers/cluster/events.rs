@@ -7,11 +7,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::outage;
 use crate::clock::unix_ms;
 use crate::consensus::Consensus;
 use crate::consensus::fault::Fault;
 use crate::context::Context;
-use crate::health::{awaits_reports, faults};
+use crate::health::{awaits_reports, faults, rules};
 use crate::model::events::{About, Kind, Observation, Topic};
 use crate::model::{Action, Feature, Proposal};
 use crate::reconcilers::pacing::Reconciler;
@@ -36,6 +37,10 @@ struct Term {
     /// Those that this leader has not seen itself.
     inherited: BTreeSet<Topic>,
     evaluate_at: Instant,
+    /// Whether the log had events when the term began.
+    has_history: bool,
+    /// Whether the time before the election has been recorded (E6).
+    has_inquired: bool,
 }
 
 /// Runs for the life of the member.
@@ -49,6 +54,7 @@ pub async fn run(cx: Arc<Context>) {
             term = Term::begin(&cx.consensus, number).await;
         }
         if let Some(term) = &mut term {
+            term.inquire(&cx).await;
             term.evaluate(&cx);
             commit(&cx.consensus).await;
         }
@@ -87,16 +93,35 @@ impl Term {
         let (object, about) = (format!("member {}", consensus.id()), About::default());
         let mut outbox = consensus.outbox();
         outbox.forget_faults();
-        outbox.add(Observation {
-            detail: format!("term {number}"),
-            ..Observation::new(Kind::Action, "LeaderElected", object, about, unix_ms())
-        });
+        let sentence = format!("{object} became the leader");
+        let elected = Observation::new(Kind::Action, "LeaderElected", object, about, unix_ms());
+        outbox.add(
+            elected
+                .detailed(&format!("term {number}"))
+                .saying(&sentence),
+        );
         Some(Self {
             number,
             inherited: ongoing.clone(),
             ongoing,
             evaluate_at: Instant::now(),
+            has_history: state.events().revision() > 0,
+            has_inquired: false,
         })
+    }
+
+    async fn inquire(&mut self, cx: &Context) {
+        if self.has_inquired {
+            return;
+        }
+        // Boxed, so that the RPCs are not part of the loop's future.
+        let found = Box::pin(outage::inquire(cx, self.number, self.has_history)).await;
+        self.has_inquired = found.is_some();
+        for seen in found.into_iter().flatten() {
+            self.ongoing.remove(&seen.topic);
+            self.inherited.remove(&seen.topic);
+            cx.consensus.outbox().add(seen);
+        }
     }
 
     fn evaluate(&mut self, cx: &Context) {
@@ -104,24 +129,29 @@ impl Term {
         if began < self.evaluate_at || awaits_reports(cx) {
             return;
         }
-        let found = faults(cx);
+        let mut found = faults(cx);
+        // A leader without a quorum gets no reports, so it knows nothing new of nodes and volumes.
+        let is_alone = !cx.consensus.role().in_touch;
+        let is_unknown = |topic: &Topic| is_alone && topic.about != About::default();
+        found.retain(|seen| !is_unknown(&seen.topic));
         self.evaluate_at = began + EVALUATION_PERIOD.max(began.elapsed() * PAUSE_FACTOR);
         let mut ongoing: BTreeSet<_> = found.iter().map(|seen| seen.topic.clone()).collect();
         let is_new = cx.leader.liveness().led_for(began) < INHERITED_FOR;
         self.inherited
             .retain(|topic| is_new && !ongoing.contains(topic));
         ongoing.extend(self.inherited.iter().cloned());
+        ongoing.extend(self.ongoing.iter().filter(|t| is_unknown(t)).cloned());
+        let contact = cx.consensus.contacts().periods(began).pop();
+        let alone_ms = contact.map_or(0, |period| period.ended_ms_ago);
         let mut outbox = cx.consensus.outbox();
         for topic in self.ongoing.difference(&ongoing) {
-            outbox.add(Observation {
-                topic: topic.clone(),
-                unix_ms: unix_ms(),
-                detail: String::new(),
-                address: String::new(),
-                ends: true,
-            });
+            outbox.add(Observation::end(topic.clone(), unix_ms()));
         }
-        for seen in found {
+        for mut seen in found {
+            // The leader knows when it last had a quorum, which is before the condition holds.
+            if seen.topic.name == rules::NO_QUORUM.name {
+                seen.unix_ms = seen.unix_ms.saturating_sub(alone_ms);
+            }
             if !self.ongoing.contains(&seen.topic) {
                 outbox.add(seen);
             }

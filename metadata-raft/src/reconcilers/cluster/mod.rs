@@ -8,4 +8,5 @@ pub(crate) mod joint_consensus;
 pub(crate) mod member_addresses;
 pub(crate) mod metadata_backup;
 pub(crate) mod node_gc;
+mod outage;
 pub(crate) mod ticket_keys;

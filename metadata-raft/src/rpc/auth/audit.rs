@@ -3,7 +3,7 @@
 //! Invariants:
 //! - Every attempted mutation is logged by the member that executed it. If none did, or the caller
 //!   disconnected, the member that received the request logs it.
-//! - A record contains no request contents except names and ids.
+//! - A record contains no request contents except names, ids and settings.
 //! - The leader's records also enter the event log.
 
 use ashlar_platform::grpc::AuditUser;
@@ -12,10 +12,11 @@ use tonic::{Code, Status};
 
 use super::origin::Origin;
 use super::request_scope::{self, Scope};
+use super::wording::{Names, Phrase};
 use crate::clock::unix_ms;
 use crate::consensus::Consensus;
 use crate::context::Context;
-use crate::model::events::{About, Kind, Observation};
+use crate::model::events::{About, Kind, Observation, abridged};
 
 /// Length of a valid request id.
 const REQUEST_ID_BYTES: usize = 16;
@@ -40,6 +41,7 @@ pub(crate) struct AuditRecord<'a> {
     method: &'static str,
     /// Described before the call, while a deleted object still has its name.
     object: String,
+    phrase: Phrase,
     about: About,
     request_id: String,
     /// The request changes nothing, so only a failure is logged.
@@ -61,6 +63,7 @@ impl<'a> AuditRecord<'a> {
             origin,
             method: method.rsplit('/').next().unwrap_or(method),
             object: object.describe(&state),
+            phrase: scope.request?.phrase(Names(&state)),
             about: scope.about(&state),
             is_known: object.is_known(&state),
             request_id: hex::encode(
@@ -77,6 +80,7 @@ impl<'a> AuditRecord<'a> {
             origin,
             method: "ReadState",
             object: "the whole state".to_owned(),
+            phrase: Phrase::new(("read", "read"), "all metadata"),
             about: About::default(),
             request_id: String::new(),
             is_known: false,
@@ -109,7 +113,8 @@ impl<'a> AuditRecord<'a> {
         let outcome = crate::metrics::code_name(code);
         let why = request_scope::shown(why, REASON_CHARS_MAX);
         let user = self.origin.user.as_ref().map(AuditUser::as_str);
-        tracing::info!(target: "audit", member = self.consensus.id(), role, name, user, address, method, object, request_id, outcome, why);
+        let sentence = abridged(&self.phrase.sentence(code));
+        tracing::info!(target: "audit", member = self.consensus.id(), role, name, user, address, method, object, request_id, outcome, why, sentence);
         if !self.consensus.is_leader() {
             return;
         }
@@ -117,11 +122,12 @@ impl<'a> AuditRecord<'a> {
             true => Kind::Client,
             false => Kind::Request,
         };
-        let mut seen =
-            Observation::new(kind, method, object.clone(), self.about.clone(), unix_ms());
+        let seen = Observation::new(kind, method, object.clone(), self.about.clone(), unix_ms());
+        let mut seen = seen.detailed(&why).saying(&sentence);
+        seen.topic.set_fingerprint(self.phrase.fingerprint());
         seen.topic.set_caller(role, name, user);
         seen.topic.outcome = outcome.to_owned();
-        (seen.address, seen.detail) = (address, why);
+        seen.address = address;
         self.consensus.outbox().add(seen);
     }
 }

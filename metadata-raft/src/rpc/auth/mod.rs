@@ -5,4 +5,5 @@ pub(crate) mod authorize;
 pub(crate) mod origin;
 pub(crate) mod request_scope;
 mod subjects;
+mod wording;
 pub(crate) mod worker_roles;

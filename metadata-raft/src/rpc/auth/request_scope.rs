@@ -11,6 +11,7 @@ use ashlar_proto::unstable::control::{
     ReportDisksRequest, ReportUnservedSharesRequest,
 };
 
+use super::wording::Worded;
 use crate::model::{Departure, State, validate};
 use crate::rpc::convert::attacher;
 
@@ -23,6 +24,8 @@ pub(crate) struct Scope<'a> {
     pub actor: Actor<'a>,
     /// `None` for reads and reports.
     pub object: Option<Object<'a>>,
+    /// Present exactly if `object` is.
+    pub request: Option<&'a dyn Worded>,
     /// Empty if the request has none.
     pub request_id: &'a [u8],
 }
@@ -96,12 +99,14 @@ impl<'a> Scope<'a> {
     const READS: Self = Self {
         actor: Actor::Any,
         object: None,
+        request: None,
         request_id: &[],
     };
 
-    fn changes(request_id: &'a [u8], object: Object<'a>) -> Self {
+    fn changes(request: &'a dyn Worded, request_id: &'a [u8], object: Object<'a>) -> Self {
         Self {
             object: Some(object),
+            request: Some(request),
             request_id,
             ..Self::READS
         }
@@ -223,7 +228,7 @@ impl Scoped for FinalizeRequest {
     const METHOD: &'static str = "ashlar.control.v1.Upgrade/Finalize";
 
     fn scope(&self) -> Scope<'_> {
-        Scope::changes(&self.request_id, Object::Level(self.feature_level))
+        Scope::changes(self, &self.request_id, Object::Level(self.feature_level))
     }
 }
 
@@ -232,7 +237,7 @@ impl Scoped for AcquireLockRequest {
 
     fn scope(&self) -> Scope<'_> {
         let volume = &self.volume_id;
-        let scope = Scope::changes(&self.request_id, Object::Volume(volume));
+        let scope = Scope::changes(self, &self.request_id, Object::Volume(volume));
         match self.mode() {
             // All that a backup worker may do.
             LockMode::Fill => scope,
@@ -254,7 +259,7 @@ impl Scoped for DiscardLockedRequest {
     const METHOD: &'static str = "ashlar.control.v1.Locks/DiscardLocked";
 
     fn scope(&self) -> Scope<'_> {
-        Scope::changes(&self.request_id, Object::Volume(&self.volume_id))
+        Scope::changes(self, &self.request_id, Object::Volume(&self.volume_id))
     }
 }
 
@@ -294,93 +299,93 @@ macro_rules! requests {
 
 requests! {
     GetCluster(_r: GetClusterRequest) => Scope::READS;
-    AddMember(r: AddMemberRequest) => Scope::changes(&r.request_id, Object::Member(r.id));
-    RemoveMember(r: RemoveMemberRequest) => Scope::changes(&r.request_id, Object::Member(r.id));
-    RegisterNode(r: RegisterNodeRequest) => Scope::changes(&r.request_id, Object::Registration(r))
+    AddMember(r: AddMemberRequest) => Scope::changes(r, &r.request_id, Object::Member(r.id));
+    RemoveMember(r: RemoveMemberRequest) => Scope::changes(r, &r.request_id, Object::Member(r.id));
+    RegisterNode(r: RegisterNodeRequest) => Scope::changes(r, &r.request_id, Object::Registration(r))
         .by(Actor::Registering { name: &r.name, node: &r.node_id });
-    RemoveNode(r: RemoveNodeRequest) => Scope::changes(&r.request_id, Object::Node(&r.node_id));
-    RegisterDisk(r: RegisterDiskRequest) => Scope::changes(&r.request_id, Object::Disk(&r.disk_id)).by(disk_owner(r));
+    RemoveNode(r: RemoveNodeRequest) => Scope::changes(r, &r.request_id, Object::Node(&r.node_id));
+    RegisterDisk(r: RegisterDiskRequest) => Scope::changes(r, &r.request_id, Object::Disk(&r.disk_id)).by(disk_owner(r));
     Heartbeat(r: HeartbeatRequest) => Scope::READS.by(Actor::Node(&r.node_id));
     ListNodes(_r: ListNodesRequest) => Scope::READS;
     ListDisks(_r: ListDisksRequest) => Scope::READS;
-    RemoveDisk(r: RemoveDiskRequest) => Scope::changes(&r.request_id, Object::Disk(&r.disk_id));
-    SetService(r: SetServiceRequest) => Scope::changes(&r.request_id, match &r.part {
+    RemoveDisk(r: RemoveDiskRequest) => Scope::changes(r, &r.request_id, Object::Disk(&r.disk_id));
+    SetService(r: SetServiceRequest) => Scope::changes(r, &r.request_id, match &r.part {
         Some(pb::set_service_request::Part::NodeId(id)) => Object::Node(id),
         Some(pb::set_service_request::Part::DiskId(id)) => Object::Disk(id),
         None => Object::Named("node or disk", "?"),
     });
-    SetDeparture(r: SetDepartureRequest) => Scope::changes(&r.request_id, Object::Departure(r));
+    SetDeparture(r: SetDepartureRequest) => Scope::changes(r, &r.request_id, Object::Departure(r));
     ListDepartures(_r: ListDeparturesRequest) => Scope::READS;
     ReportPods(_r: ReportPodsRequest) => Scope::READS;
     PollFreezes(r: PollFreezesRequest) => Scope::READS.by(Actor::Registering { name: &r.node_name, node: &[] });
     GetRepairs(_r: GetRepairsRequest) => Scope::READS;
-    CreatePool(r: CreatePoolRequest) => Scope::changes(&r.request_id, Object::Named("pool", &r.name));
-    UpdatePool(r: UpdatePoolRequest) => Scope::changes(&r.request_id, Object::Named("pool", &r.name));
-    DeletePool(r: DeletePoolRequest) => Scope::changes(&r.request_id, Object::Named("pool", &r.name));
+    CreatePool(r: CreatePoolRequest) => Scope::changes(r, &r.request_id, Object::Named("pool", &r.name));
+    UpdatePool(r: UpdatePoolRequest) => Scope::changes(r, &r.request_id, Object::Named("pool", &r.name));
+    DeletePool(r: DeletePoolRequest) => Scope::changes(r, &r.request_id, Object::Named("pool", &r.name));
     ListPools(_r: ListPoolsRequest) => Scope::READS;
-    CreateVolume(r: CreateVolumeRequest) => Scope::changes(&r.request_id, Object::Named("volume", &r.name));
+    CreateVolume(r: CreateVolumeRequest) => Scope::changes(r, &r.request_id, Object::Named("volume", &r.name));
     GetVolume(r: GetVolumeRequest) => Scope::READS.by(Actor::Viewer { volume: &r.volume_id });
     ListVolumes(_r: ListVolumesRequest) => Scope::READS;
-    ResizeVolume(r: ResizeVolumeRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id));
-    ModifyVolume(r: ModifyVolumeRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id));
-    SetVolumeLabels(r: SetVolumeLabelsRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id));
-    MigrateVolume(r: MigrateVolumeRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id));
-    DeleteVolume(r: DeleteVolumeRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id));
-    SetTrashRetention(r: SetTrashRetentionRequest) => Scope::changes(&r.request_id, Object::Named("pool", &r.pool));
+    ResizeVolume(r: ResizeVolumeRequest) => Scope::changes(r, &r.request_id, Object::Volume(&r.volume_id));
+    ModifyVolume(r: ModifyVolumeRequest) => Scope::changes(r, &r.request_id, Object::Volume(&r.volume_id));
+    SetVolumeLabels(r: SetVolumeLabelsRequest) => Scope::changes(r, &r.request_id, Object::Volume(&r.volume_id));
+    MigrateVolume(r: MigrateVolumeRequest) => Scope::changes(r, &r.request_id, Object::Volume(&r.volume_id));
+    DeleteVolume(r: DeleteVolumeRequest) => Scope::changes(r, &r.request_id, Object::Volume(&r.volume_id));
+    SetTrashRetention(r: SetTrashRetentionRequest) => Scope::changes(r, &r.request_id, Object::Named("pool", &r.pool));
     ListTrash(_r: ListTrashRequest) => Scope::READS;
-    RestoreVolume(r: RestoreVolumeRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id));
-    PurgeVolume(r: PurgeVolumeRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id));
-    OpenVolume(r: OpenVolumeRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id))
+    RestoreVolume(r: RestoreVolumeRequest) => Scope::changes(r, &r.request_id, Object::Volume(&r.volume_id));
+    PurgeVolume(r: PurgeVolumeRequest) => Scope::changes(r, &r.request_id, Object::Volume(&r.volume_id));
+    OpenVolume(r: OpenVolumeRequest) => Scope::changes(r, &r.request_id, Object::Volume(&r.volume_id))
         .by(Actor::Opener { node: &r.node_id, volume: &r.volume_id, mode: r.mode });
-    CloseVolume(r: CloseVolumeRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id))
+    CloseVolume(r: CloseVolumeRequest) => Scope::changes(r, &r.request_id, Object::Volume(&r.volume_id))
         .by(Actor::Holder { volume: &r.volume_id, client: &r.client_id });
     KeepShared(r: KeepSharedRequest) => Scope::READS.by(Actor::Holder { volume: &r.volume_id, client: &r.client_id });
-    HandOver(r: HandOverRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id));
-    ChangeReplicas(r: ChangeReplicasRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id))
+    HandOver(r: HandOverRequest) => Scope::changes(r, &r.request_id, Object::Volume(&r.volume_id));
+    ChangeReplicas(r: ChangeReplicasRequest) => Scope::changes(r, &r.request_id, Object::Volume(&r.volume_id))
         .by(Actor::Holder { volume: &r.volume_id, client: &r.client_id });
-    PublishVolume(r: PublishVolumeRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id));
-    UnpublishVolume(r: UnpublishVolumeRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id));
-    DetachVolume(r: DetachVolumeRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id));
-    SetVolumeFormat(r: SetVolumeFormatRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id))
+    PublishVolume(r: PublishVolumeRequest) => Scope::changes(r, &r.request_id, Object::Volume(&r.volume_id));
+    UnpublishVolume(r: UnpublishVolumeRequest) => Scope::changes(r, &r.request_id, Object::Volume(&r.volume_id));
+    DetachVolume(r: DetachVolumeRequest) => Scope::changes(r, &r.request_id, Object::Volume(&r.volume_id));
+    SetVolumeFormat(r: SetVolumeFormatRequest) => Scope::changes(r, &r.request_id, Object::Volume(&r.volume_id))
         .by(Actor::Writer { volume: &r.volume_id });
-    RebuildReplica(r: RebuildReplicaRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id));
-    MoveReplica(r: MoveReplicaRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id));
-    PromoteReplica(r: PromoteReplicaRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id));
-    FlattenVolume(r: FlattenVolumeRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id));
-    BeginRevert(r: BeginRevertRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id));
-    EndRevert(r: EndRevertRequest) => Scope::changes(&r.request_id, Object::Volume(&r.volume_id));
-    CreateSnapshots(r: CreateSnapshotsRequest) => Scope::changes(&r.request_id, Object::NewSnapshots(&r.items));
+    RebuildReplica(r: RebuildReplicaRequest) => Scope::changes(r, &r.request_id, Object::Volume(&r.volume_id));
+    MoveReplica(r: MoveReplicaRequest) => Scope::changes(r, &r.request_id, Object::Volume(&r.volume_id));
+    PromoteReplica(r: PromoteReplicaRequest) => Scope::changes(r, &r.request_id, Object::Volume(&r.volume_id));
+    FlattenVolume(r: FlattenVolumeRequest) => Scope::changes(r, &r.request_id, Object::Volume(&r.volume_id));
+    BeginRevert(r: BeginRevertRequest) => Scope::changes(r, &r.request_id, Object::Volume(&r.volume_id));
+    EndRevert(r: EndRevertRequest) => Scope::changes(r, &r.request_id, Object::Volume(&r.volume_id));
+    CreateSnapshots(r: CreateSnapshotsRequest) => Scope::changes(r, &r.request_id, Object::NewSnapshots(&r.items));
     GetSnapshot(_r: GetSnapshotRequest) => Scope::READS;
     ListSnapshots(_r: ListSnapshotsRequest) => Scope::READS;
     ViewSnapshot(r: ViewSnapshotRequest) => Scope::READS
         .by(Actor::Reader { snapshot: &r.snapshot_id, ticket: !r.client_key.is_empty() });
-    DeleteSnapshots(r: DeleteSnapshotsRequest) => Scope::changes(&r.request_id, Object::Snapshots(&r.snapshot_ids));
-    CreateSchedule(r: CreateScheduleRequest) => Scope::changes(&r.request_id, Object::Named("schedule", &r.name));
+    DeleteSnapshots(r: DeleteSnapshotsRequest) => Scope::changes(r, &r.request_id, Object::Snapshots(&r.snapshot_ids));
+    CreateSchedule(r: CreateScheduleRequest) => Scope::changes(r, &r.request_id, Object::Named("schedule", &r.name));
     ListSchedules(_r: ListSchedulesRequest) => Scope::READS;
-    UpdateSchedule(r: UpdateScheduleRequest) => Scope::changes(&r.request_id, Object::Named("schedule", &r.name));
+    UpdateSchedule(r: UpdateScheduleRequest) => Scope::changes(r, &r.request_id, Object::Named("schedule", &r.name));
     PollBackupRuns(_r: PollBackupRunsRequest) => Scope::READS;
-    RequestBackup(r: RequestBackupRequest) => Scope::changes(&r.request_id, Object::Backup(r.request.as_ref()));
-    EnableMirror(r: EnableMirrorRequest) => Scope::changes(&r.request_id, Object::Mirror(&r.name));
-    DisableMirror(r: DisableMirrorRequest) => Scope::changes(&r.request_id, Object::Mirror(&r.name));
-    PromoteMirror(r: PromoteMirrorRequest) => Scope::changes(&r.request_id, Object::Mirror(&r.name));
-    DemoteMirror(r: DemoteMirrorRequest) => Scope::changes(&r.request_id, Object::Mirror(&r.name));
-    ResyncMirror(r: ResyncMirrorRequest) => Scope::changes(&r.request_id, Object::Mirror(&r.name));
-    AdoptMirror(r: AdoptMirrorRequest) => Scope::changes(&r.request_id, Object::Mirror(&r.name));
+    RequestBackup(r: RequestBackupRequest) => Scope::changes(r, &r.request_id, Object::Backup(r.request.as_ref()));
+    EnableMirror(r: EnableMirrorRequest) => Scope::changes(r, &r.request_id, Object::Mirror(&r.name));
+    DisableMirror(r: DisableMirrorRequest) => Scope::changes(r, &r.request_id, Object::Mirror(&r.name));
+    PromoteMirror(r: PromoteMirrorRequest) => Scope::changes(r, &r.request_id, Object::Mirror(&r.name));
+    DemoteMirror(r: DemoteMirrorRequest) => Scope::changes(r, &r.request_id, Object::Mirror(&r.name));
+    ResyncMirror(r: ResyncMirrorRequest) => Scope::changes(r, &r.request_id, Object::Mirror(&r.name));
+    AdoptMirror(r: AdoptMirrorRequest) => Scope::changes(r, &r.request_id, Object::Mirror(&r.name));
     ListMirrors(_r: ListMirrorsRequest) => Scope::READS;
     AdvanceMirror(_r: AdvanceMirrorRequest) => Scope::READS;
     ReportMirrors(_r: ReportMirrorsRequest) => Scope::READS;
-    PauseSchedule(r: PauseScheduleRequest) => Scope::changes(&r.request_id, Object::Named("schedule", &r.name));
-    DeleteSchedule(r: DeleteScheduleRequest) => Scope::changes(&r.request_id, Object::Named("schedule", &r.name));
+    PauseSchedule(r: PauseScheduleRequest) => Scope::changes(r, &r.request_id, Object::Named("schedule", &r.name));
+    DeleteSchedule(r: DeleteScheduleRequest) => Scope::changes(r, &r.request_id, Object::Named("schedule", &r.name));
     RenewTicket(r: RenewTicketRequest) => Scope::READS.by(Actor::Holder { volume: &r.volume_id, client: &r.client_id });
     GetTicketPolicy(_r: GetTicketPolicyRequest) => Scope::READS;
-    SetTicketPolicy(r: SetTicketPolicyRequest) => Scope::changes(&r.request_id, Object::Named("policy", "tickets"));
-    RotateTicketKey(r: RotateTicketKeyRequest) => Scope::changes(&r.request_id, Object::Named("key", "tickets"));
-    RestoreState(r: RestoreStateRequest) => Scope::changes(&r.request_id, Object::Named("state", "of the whole cluster"));
+    SetTicketPolicy(r: SetTicketPolicyRequest) => Scope::changes(r, &r.request_id, Object::Named("policy", "tickets"));
+    RotateTicketKey(r: RotateTicketKeyRequest) => Scope::changes(r, &r.request_id, Object::Named("key", "tickets"));
+    RestoreState(r: RestoreStateRequest) => Scope::changes(r, &r.request_id, Object::Named("state", "of the whole cluster"));
     ReportHeld(r: ReportHeldRequest) => Scope::READS.by(Actor::Holder { volume: &r.volume_id, client: &r.client_id });
     RaiseFloor(r: RaiseFloorRequest) => Scope::READS.by(Actor::Holder { volume: &r.volume_id, client: &r.client_id });
-    StartScrubs(r: StartScrubsRequest) => Scope::changes(&r.request_id, Object::Volumes(&r.volume_ids));
+    StartScrubs(r: StartScrubsRequest) => Scope::changes(r, &r.request_id, Object::Volumes(&r.volume_ids));
     SaveScrub(r: SaveScrubRequest) => Scope::READS.by(Actor::Holder { volume: &r.volume_id, client: &r.client_id });
-    StopScrubs(r: StopScrubsRequest) => Scope::changes(&r.request_id, Object::Volumes(&r.volume_ids));
+    StopScrubs(r: StopScrubsRequest) => Scope::changes(r, &r.request_id, Object::Volumes(&r.volume_ids));
     ListScrubs(_r: ListScrubsRequest) => Scope::READS;
     ReportActivity(r: ReportActivityRequest) => Scope::READS.by(Actor::Holders { volumes: &r.volumes, client: &r.client_id });
     GetView(_r: GetViewRequest) => Scope::READS;

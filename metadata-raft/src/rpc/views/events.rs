@@ -49,6 +49,7 @@ struct AuditEntry {
     #[serde(flatten)]
     entry: Entry,
     user: Option<String>,
+    sentence: String,
 }
 
 fn limit(given: Option<u64>) -> usize {
@@ -107,8 +108,9 @@ fn report(event: &Event) -> reports::Event {
         id: event.id,
         kind: topic.kind.name().to_owned(),
         name: topic.name.clone(),
-        object: topic.object.clone(),
-        detail: last.detail.clone(),
+        sentence: last.sentence().to_owned(),
+        object: topic.object().to_owned(),
+        detail: last.detail().to_owned(),
         caller: (!role.is_empty()).then(|| format!("{role}/{name}")),
         user: user.map(str::to_owned),
         address: Some(last.address.clone()).filter(|address| !address.is_empty()),
@@ -138,12 +140,17 @@ pub(super) fn audit(cx: &Context, text: &str) -> Result<Audit, Status> {
             name: name.to_owned(),
             address: last.address.clone(),
             method: last.topic.name.clone(),
-            object: last.topic.object.clone(),
+            object: last.topic.object().to_owned(),
             outcome: last.topic.outcome.clone(),
-            why: last.detail.clone(),
+            why: last.detail().to_owned(),
         };
         let user = user.map(str::to_owned);
-        Some(AuditEntry { entry, user })
+        let sentence = last.sentence().to_owned();
+        Some(AuditEntry {
+            entry,
+            user,
+            sentence,
+        })
     });
     let entries = requests.take(limit(query.limit)).collect();
     Ok(Audit { entries })

@@ -1,10 +1,23 @@
 //! `v1/member`: the addressed member's own knowledge, which needs no leader.
 
+use std::time::Instant;
+
+use serde::Serialize;
+
 use crate::clock::unix_ms;
+use crate::consensus::contacts::Period;
 use crate::context::Context;
 use crate::reports::{LastKnown, Member, Peer};
 
-pub(super) fn report(cx: &Context) -> Member {
+/// It extends [`Member`] by what only a new leader reads.
+#[derive(Serialize)]
+pub(super) struct Report {
+    #[serde(flatten)]
+    member: Member,
+    leader_contacts: Vec<Period>,
+}
+
+pub(super) fn report(cx: &Context) -> Report {
     let (consensus, vitals) = (&cx.consensus, cx.consensus.vitals());
     let (cluster, reached) = (consensus.cluster(), vitals.report().reached);
     let members = cluster.members.into_iter().map(|member| Peer {
@@ -20,7 +33,7 @@ pub(super) fn report(cx: &Context) -> Member {
         })
     });
     let cluster_id = consensus.state().cluster().to_string();
-    Member {
+    let member = Member {
         id: consensus.id(),
         cluster_id,
         release: cluster.release,
@@ -29,5 +42,9 @@ pub(super) fn report(cx: &Context) -> Member {
         problem: consensus.readiness().err(),
         members: members.collect(),
         last_known,
+    };
+    Report {
+        member,
+        leader_contacts: consensus.contacts().periods(Instant::now()),
     }
 }

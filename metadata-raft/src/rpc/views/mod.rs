@@ -3,6 +3,7 @@
 //! Invariants:
 //! - A view makes one pass under the state's read lock, and responses are paged.
 //! - No quorum confirms a view, so a leader without one can be inspected (`in_touch`).
+//! - Only an unknown view answers an unknown parameter with NOT_FOUND. The CLI relies on that.
 //! - The addressed member serves `v1/member` and `v1/member/events` itself.
 //! - Version 1 has no health `unknown`. A view that would need it fails as unavailable, and the
 //!   router retries it until the new leader has the reports.
@@ -31,7 +32,7 @@ use super::router::{ATTEMPT_TIMEOUT, route};
 use crate::consensus::fault::Fault;
 use crate::context::Context;
 use crate::dashboard::view;
-use crate::health::{awaits_reports, cluster_health};
+use crate::health::{awaits_reports, cluster_health, members_down};
 use crate::leader::liveness::View;
 use crate::model::State;
 use crate::workflows::upgrade::LevelSurvey;
@@ -53,6 +54,14 @@ pub(crate) struct Scene<'a> {
     state: &'a State,
     view: &'a View<'a>,
     board: &'a crate::leader::io_stats::IoStats,
+}
+
+/// `v1/health`. It extends [`view::HealthReport`].
+#[derive(Serialize)]
+struct Health {
+    #[serde(flatten)]
+    report: view::HealthReport,
+    members_down: Vec<u64>,
 }
 
 #[derive(Deserialize, Default)]
@@ -115,7 +124,13 @@ async fn get_view(cx: &Context, request: pb::GetViewRequest) -> Result<pb::View,
     let json = match request.path.as_str() {
         "v1/health" => {
             no_query()?;
-            json(&proved(cx, cluster_health, |report| report.health)?)?
+            // Evaluated first, so that a member that is listed also has its condition.
+            let members_down = members_down(cx);
+            let report = proved(cx, cluster_health, |report| report.health)?;
+            json(&Health {
+                report,
+                members_down,
+            })?
         }
         "v1/overview" => {
             no_query()?;

@@ -2,7 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use std::fs::{self, File};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ashlar_tests::e2e::{
     Cluster, ClusterSpec, Export, Helper, NbdClient, binary, run_ok, wait_until,
@@ -119,6 +119,7 @@ fn events_outlive_their_leader_and_a_member_without_quorum_says_what_it_knew() {
     let second = cluster.leader();
     let survivor = 6 - first - second;
     cluster.ok(&["dev", "kill", &format!("metadata-{second}")]);
+    let lost = Instant::now();
     let (status, error) = wait_until("the survivor's report", PATIENCE, || {
         let output = cluster.ashlar(&["--timeout", "1", "-o", "json", "status"]);
         let status: Value = serde_json::from_slice(&output.stdout).ok()?;
@@ -147,6 +148,92 @@ fn events_outlive_their_leader_and_a_member_without_quorum_says_what_it_knew() {
         let found = run_ok("tar", &["--zstd", "-xOf", bundle, &name]);
         assert!(found.contains(text), "{name}: {found}");
     }
+
+    // A shorter time without a leader counts as an election.
+    std::thread::sleep(Duration::from_secs(6).saturating_sub(lost.elapsed()));
+    let at_least = lost.elapsed() - Duration::from_secs(1);
+    cluster.ok(&["dev", "start", &format!("metadata-{second}")]);
+    wait_until("the outage's event", PATIENCE, || {
+        let outage = followed("AshlarNoMetadataLeader").pop()?;
+        let lasted = outage["ended_unix_ms"].as_u64()? - outage["last_unix_ms"].as_u64()?;
+        (Duration::from_millis(lasted) >= at_least).then_some(())
+    });
+}
+
+/// Commands, and the sentence of each. A failure is expected if the sentence says so.
+#[rustfmt::skip]
+const REQUESTS: [(&str, &str); 25] = [
+    ("pool create p --replicas 1", "created pool p: replicas 1"),
+    ("pool update p --overprovision 200", "changed pool p: overprovisioning from 1000% to 200%"),
+    ("pool update p --trash-retention 1h", "changed pool p: trash retention from 0s to 1h"),
+    ("volume create db --pool p --size 8MiB --label a=b", "created volume db of 8 MiB in pool p with the labels a=b"),
+    ("volume expand db 16MiB", "expanded db from 8 MiB to 16 MiB"),
+    ("volume expand db 16388KiB", "expanded db from 16 MiB to 16388 KiB"),
+    ("volume set db --read-iops 100 --weight 7", "changed db: read IOPS from unlimited to 100 and weight from 100 to 7"),
+    ("volume set db --read-iops none", "changed db: read IOPS from 100 to unlimited"),
+    ("volume set db --replicas 2", "could not change db: replicas from 1 to 2"),
+    ("volume label db a=c", "set the labels a=c on db"),
+    ("volume label db a-", "removed the labels a from db"),
+    ("snapshot create db --name s", "took snapshot s of db"),
+    ("snapshot clone s copy", "created volume copy as a clone of snapshot s"),
+    ("snapshot rollback db s --yes", "finished reverting db to snapshot s"),
+    ("snapshot delete s --yes", "deleted snapshot s of db"),
+    ("schedule create n --cron @yearly --volume db --keep 7", "created schedule n to snapshot db at \"@yearly\", keeping 7"),
+    ("schedule update n --keep 3", "changed schedule n: number kept from 7 to 3"),
+    ("schedule pause n", "paused schedule n"),
+    ("schedule resume n", "resumed schedule n"),
+    ("node cordon node-1", "cordoned node node-1"),
+    ("node uncordon node-1", "uncordoned node node-1"),
+    ("volume delete copy --yes", "moved copy to the trash for 1h"),
+    ("trash restore copy --name back", "restored copy from the trash as back"),
+    ("pool delete p", "could not delete pool p"),
+    ("schedule pause none", "could not pause schedule none"),
+];
+
+#[test]
+fn each_request_is_a_sentence_with_its_values_and_only_equal_ones_fold() {
+    let cluster = cluster(1);
+    for (line, sentence) in REQUESTS {
+        let output = cluster.ashlar(&Vec::from_iter(line.split(' ')));
+        let fails = sentence.starts_with("could not");
+        assert_eq!(output.status.success(), !fails, "{line}: {output:?}");
+        // Only a volume that was attached can be reverted.
+        if line.starts_with("volume create") {
+            assert!(Export::start(&cluster, "db").stop().success());
+        }
+    }
+    cluster.ok(&["schedule", "pause", "n"]);
+
+    let table = cluster.ok(&["events", "--kind", "request"]);
+    let audit: Value = cluster
+        .ok(&["dashboard", "--print", "audit"])
+        .parse()
+        .unwrap();
+    let events = cluster.json(&["events", "--kind", "request"]);
+    for (_, sentence) in REQUESTS {
+        assert!(table.contains(sentence), "{sentence}: {table}");
+        let mut entries = audit["entries"].as_array().unwrap().iter();
+        let is_it = |entry: &Value| entry["sentence"].as_str().unwrap().starts_with(sentence);
+        assert!(entries.any(is_it), "{sentence}: {audit}");
+    }
+    assert!(!table.contains("PauseSchedule"), "{table}");
+    let pauses = named(&events, "PauseSchedule");
+    let pauses = pauses
+        .iter()
+        .filter(|event| event["object"] == "schedule n");
+    let pauses = pauses.map(|event| format!("{} {}", event["count"], event["sentence"]));
+    let expected = [r#"1 "resumed schedule n""#, r#"2 "paused schedule n""#];
+    assert_eq!(Vec::from_iter(pauses), expected);
+
+    let missing = cluster.ashlar(&["volume", "explain", "none"]);
+    assert_eq!(missing.status.code(), Some(3), "not an older leader");
+
+    cluster.ok(&["dev", "kill", "metadata-1"]);
+    cluster.ok(&["dev", "start", "metadata-1"]);
+    wait_until("the restart's event", PATIENCE, || {
+        let events = cluster.json(&["--timeout", "90", "events"]);
+        named(&events, "QuorumRestored").pop()
+    });
 }
 
 #[test]

@@ -446,10 +446,9 @@ impl History {
         let kind = self.pick([Kind::Request, Kind::Client, Kind::Fault, Kind::Action])?;
         let about = About::default().volume(&self.machine.state, v.id);
         let unix_ms = self.machine.next as u64 * 20_000;
-        Some(Observation {
-            ends: kind == Kind::Fault && self.below(2) == 0,
-            ..Observation::new(kind, "Name", v.name.clone(), about, unix_ms)
-        })
+        let mut seen = Observation::new(kind, "Name", v.name.clone(), about, unix_ms);
+        seen.ends = kind == Kind::Fault && self.below(2) == 0;
+        Some(seen)
     }
 
     /// The next step of a replica's move. A clone follows its parent.

@@ -34,7 +34,7 @@ impl Cluster {
             let mut subjects = found
                 .into_iter()
                 .filter(|(r, _)| *r == rule)
-                .map(|(_, s)| s);
+                .map(|(_, s)| s.to_string());
             subjects.find(|subject| subject.starts_with(&format!("member {i} at ")))
         })
         .await

@@ -244,7 +244,7 @@ fn events_wait_while_release_0_3_leads_and_are_kept_once_the_level_rises() {
             text.contains(part).then_some(())
         });
     };
-    wait_for_line("LeaderElected");
+    wait_for_line("became the leader");
     restart(members, Some(old));
     wait_for_line(OLDER_LEADER);
 
