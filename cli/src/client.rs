@@ -17,7 +17,7 @@ use ashlar_proto::rpc::daemon::storage_daemon_client::StorageDaemonClient;
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::rpc::metadata::metadata_client::MetadataClient;
 use futures::future::LocalBoxFuture;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
 
@@ -37,11 +37,8 @@ const PAGE_SIZE: u32 = 500;
 /// Largest answer that is read.
 const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The part of an error that says that no member served the request.
-pub const UNAVAILABLE: &str = " is unavailable: ";
-
-/// Released leaders report a missing view and a missing volume with one code, and only this differs.
-const UNKNOWN_VIEW: &str = "unknown view; ";
+/// A query that no view accepts.
+const INVALID_QUERY: [(&str, &str); 1] = [("no-such-parameter", "1")];
 
 /// A [`FailoverClient`] with the CLI's retry policy and error type.
 #[derive(Debug)]
@@ -203,7 +200,7 @@ impl Metadata {
 
     fn unavailable(&self, operation: &str, cause: &str) -> CliError {
         CliError::unavailable(format!(
-            "cannot {operation}: the metadata cluster ({}){UNAVAILABLE}{cause}",
+            "cannot {operation}: the metadata cluster ({}) is unavailable: {cause}",
             self.client.addresses().join(",")
         ))
         .hint(
@@ -403,15 +400,19 @@ impl Metadata {
         name: &str,
         query: &[(&str, &str)],
     ) -> Result<T> {
-        self.any_view(name, query).await.map_err(|error| {
-            if error.kind != Kind::NotFound || !error.message.contains(UNKNOWN_VIEW) {
-                return error;
-            }
-            CliError::conflict(format!(
-                "cannot show the cluster's {name}: the metadata leader runs an older release"
-            ))
-            .hint("finish the upgrade; `ashlar cluster status` shows each member's release")
-        })
+        let error = match self.any_view(name, query).await {
+            Err(error) if error.kind == Kind::NotFound => error,
+            result => return result,
+        };
+        // A missing view and a missing volume have one code, but only a view can reject a query.
+        let probe = Box::pin(self.any_view::<IgnoredAny>(name, &INVALID_QUERY)).await;
+        if !probe.is_err_and(|error| error.kind == Kind::NotFound) {
+            return Err(error);
+        }
+        Err(CliError::conflict(format!(
+            "cannot show the cluster's {name}: the metadata leader runs an older release"
+        ))
+        .hint("finish the upgrade; `ashlar cluster status` shows each member's release"))
     }
 
     /// A view by a name that may be wrong.

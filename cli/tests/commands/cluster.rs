@@ -58,7 +58,7 @@ fn finalize_needs_no_confirmation_to_do_nothing_and_explains_an_older_leader() {
     let c = Cluster::start();
     c.ok("cluster finalize").prints("nothing to finalize");
     c.ok("status").omits("Upgrade");
-    let unknown = tonic::Status::not_found("unknown view; the views are v1/health");
+    let unknown = tonic::Status::not_found("any text");
     c.proxy.fail("GetView", unknown);
     c.run("cluster finalize --yes")
         .exits(4)

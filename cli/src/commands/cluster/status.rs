@@ -6,9 +6,9 @@ use std::time::Duration;
 use ashlar_platform::feature_level;
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::unstable::upgrade::holds_level;
-use metadata_raft::dashboard::view::{Alert, ClusterHealth, HealthReport};
+use metadata_raft::dashboard::view::{Alert, ClusterHealth, HealthReport, Overview};
 use metadata_raft::unstable::UpgradeReport;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::client::Metadata;
 use crate::commands::Context;
@@ -21,6 +21,15 @@ use crate::volume_state::{Redundancy, primary, redundancy, replicas_offline, sta
 const MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
 
 const MEMBER_DOWN: &str = "AshlarMetadataMemberDown";
+
+/// `v1/health`.
+#[derive(Deserialize)]
+struct Health {
+    #[serde(flatten)]
+    report: HealthReport,
+    /// `None` from an older leader.
+    members_down: Option<Vec<u64>>,
+}
 
 #[derive(Serialize)]
 struct MemberView {
@@ -85,14 +94,43 @@ pub async fn show(context: &mut Context) -> Result<()> {
     shown
 }
 
+/// The members that an older leader counts as down.
+async fn longest_silent(report: &HealthReport, context: &mut Context) -> Vec<u64> {
+    let Some(down) = report.alerts.iter().find(|c| c.name == MEMBER_DOWN) else {
+        return Vec::new();
+    };
+    let overview = context.metadata.view::<Overview>("overview", &[]).await;
+    let Overview {
+        mut members,
+        leader_id,
+        ..
+    } = overview.unwrap_or_default();
+    members.retain(|member| member.id != leader_id);
+    let silence = |seconds: Option<f64>| seconds.unwrap_or(f64::INFINITY);
+    members.sort_by(|a, b| silence(b.silent_seconds).total_cmp(&silence(a.silent_seconds)));
+    members
+        .iter()
+        .zip(0..down.count)
+        .map(|(member, _)| member.id)
+        .collect()
+}
+
 async fn show_from_leader(context: &mut Context) -> Result<()> {
     let cluster = context.metadata.cluster().await?;
     let nodes = context.metadata.nodes().await?;
     let disks = context.metadata.disks().await?;
     let volumes = context.metadata.judged_volumes().await?;
     let mut view = build(cluster, &nodes, &disks, &volumes);
-    match context.metadata.view::<HealthReport>("health", &[]).await {
-        Ok(report) => {
+    let mut down = Vec::new();
+    match context.metadata.view::<Health>("health", &[]).await {
+        Ok(Health {
+            report,
+            members_down,
+        }) => {
+            down = match members_down {
+                Some(down) => down,
+                None => longest_silent(&report, context).await,
+            };
             view.health = report.health;
             view.conditions = report.alerts;
             view.health_complete = true;
@@ -101,11 +139,9 @@ async fn show_from_leader(context: &mut Context) -> Result<()> {
         // The leader runs an older release, or the caller is not an administrator.
         Err(error) => tracing::debug!(%error, "the leader does not report health"),
     }
-    let down = view.conditions.iter().find(|c| c.name == MEMBER_DOWN);
     let mut held_by = Vec::new();
     for member in &mut view.members {
-        let subject = format!("member {} at {}", member.id, member.address);
-        member.down = down.is_some_and(|condition| condition.subjects.contains(&subject));
+        member.down = down.contains(&member.id);
         let tls = context.metadata.tls().cloned();
         let mut alone = Metadata::new(vec![member.address.clone()], MEMBER_TIMEOUT, tls)?;
         let request = pb::GetClusterRequest {};

@@ -17,27 +17,45 @@ struct Pod {
     metrics_ports: Vec<String>,
 }
 
-/// Output of a command, its errors included: what is missing says why.
-pub fn output(command: &mut Command) -> String {
-    match command.output() {
-        Ok(output) => {
-            let mut text = String::from_utf8_lossy(&output.stdout).into_owned();
-            if !output.status.success() || text.is_empty() {
-                text.push_str(&String::from_utf8_lossy(&output.stderr));
+/// What a command printed, and how it ended.
+pub struct Answer {
+    /// Its errors are included: what is missing says why.
+    pub text: String,
+    pub exit_code: Option<i32>,
+}
+
+impl Answer {
+    pub fn of(command: &mut Command) -> Self {
+        let (text, exit_code) = match command.output() {
+            Ok(output) => {
+                let mut text = String::from_utf8_lossy(&output.stdout).into_owned();
+                if !output.status.success() || text.is_empty() {
+                    text.push_str(&String::from_utf8_lossy(&output.stderr));
+                }
+                (text, output.status.code())
             }
-            text
-        }
-        Err(error) => format!("cannot run {:?}: {error}\n", command.get_program()),
+            Err(error) => (
+                format!("cannot run {:?}: {error}\n", command.get_program()),
+                None,
+            ),
+        };
+        Self { text, exit_code }
     }
 }
 
-fn kubectl(namespace: &str, arguments: &[&str]) -> String {
+/// The text of a command's [`Answer`].
+pub fn output(command: &mut Command) -> String {
+    Answer::of(command).text
+}
+
+fn kubectl_command(namespace: &str) -> Command {
     let mut command = Command::new("kubectl");
-    output(
-        command
-            .args(["--namespace", namespace, TIMEOUT])
-            .args(arguments),
-    )
+    command.args(["--namespace", namespace, TIMEOUT]);
+    command
+}
+
+fn kubectl(namespace: &str, arguments: &[&str]) -> String {
+    output(kubectl_command(namespace).args(arguments))
 }
 
 /// A metadata pod, in which `ashlar` finds the cluster.
@@ -56,7 +74,7 @@ impl Member {
             pod: pod.to_owned(),
         };
         let pods = pods.lines().filter(|line| line.starts_with("pod/"));
-        let answers = |m: &Self| m.ask(&["cluster", "status"]).starts_with('{');
+        let answers = |m: &Self| m.ask(&["cluster", "status"]).text.starts_with('{');
         let found = in_parallel(&Vec::from_iter(pods), |pod| {
             Some(member(pod)).filter(answers)
         });
@@ -64,11 +82,16 @@ impl Member {
         found.unwrap_or_else(|| member("statefulset/ashlar-metadata"))
     }
 
-    /// What a command of `ashlar` says there, in JSON.
-    pub fn ask(&self, words: &[&str]) -> String {
+    /// What a command of `ashlar` says there, in JSON. kubectl passes its exit code on.
+    pub fn ask(&self, words: &[&str]) -> Answer {
         let exec = ["exec", &self.pod, "-c", "metadata-raft", "--", "ashlar"];
         let json = ["--output", "json"];
-        kubectl(&self.namespace, &[&exec[..], &json, words].concat())
+        Answer::of(
+            kubectl_command(&self.namespace)
+                .args(exec)
+                .args(json)
+                .args(words),
+        )
     }
 }
 

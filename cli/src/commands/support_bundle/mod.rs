@@ -23,12 +23,11 @@ use std::time::{Duration, SystemTime};
 use serde::Serialize;
 
 use self::archive::Archive;
-use self::kubernetes::{Member, output};
+use self::kubernetes::{Answer, Member, output};
 use self::redact::redact;
 use super::Context;
-use crate::client::UNAVAILABLE;
 use crate::dev::state::State;
-use crate::error::{Context as _, Result};
+use crate::error::{Context as _, Kind, Result};
 use crate::output::Output;
 
 /// The end of each log that is taken.
@@ -98,7 +97,7 @@ impl Bundle {
 }
 
 /// What a command prints, or why it failed.
-type Ask<'a> = Box<dyn Fn(&[&str]) -> String + 'a>;
+type Ask<'a> = Box<dyn Fn(&[&str]) -> Answer + 'a>;
 
 /// The cluster to collect from, as the global options describe it.
 pub struct Source<'a> {
@@ -138,21 +137,19 @@ pub fn run(args: &SupportArgs, source: Source<'_>, output: Output) -> Result<()>
     };
     bundle.add("version.txt", &versions())?;
     let status = ask(&["cluster", "status"]);
-    bundle.add("commands/cluster-status.json", &status)?;
+    bundle.add("commands/cluster-status.json", &status.text)?;
     let events = [
         "events",
         "--limit=10000",
         "--kind=request,fault,action,client",
     ];
-    bundle.add("commands/events.json", &ask(&events))?;
-    let is_unavailable = status
-        .lines()
-        .any(|l| l.starts_with("error:") && l.contains(UNAVAILABLE));
+    bundle.add("commands/events.json", &ask(&events).text)?;
+    let is_unavailable = status.exit_code == Some(Kind::Unavailable.exit_code().into());
     let ask = |words: &[&str]| match is_unavailable {
         true => {
             "skipped: the cluster is unavailable; see commands/cluster-status.json\n".to_owned()
         }
-        false => ask(words),
+        false => ask(words).text,
     };
     for words in COMMANDS {
         bundle.add(&format!("commands/{}.json", words.join("-")), &ask(words))?;
@@ -191,7 +188,7 @@ fn versions() -> String {
 }
 
 /// Asks the cluster by a command of this program, as the same person.
-fn ask_self(timeout: Duration, context: &Context, words: &[&str]) -> String {
+fn ask_self(timeout: Duration, context: &Context, words: &[&str]) -> Answer {
     let program = std::env::current_exe().unwrap_or_else(|_| "ashlar".into());
     let mut command = Command::new(program);
     command
@@ -201,7 +198,7 @@ fn ask_self(timeout: Duration, context: &Context, words: &[&str]) -> String {
     if let Some(tls) = context.metadata.tls() {
         command.arg("--tls-dir").arg(tls.directory());
     }
-    output(command.args(["--output", "json"]).args(words))
+    Answer::of(command.args(["--output", "json"]).args(words))
 }
 
 /// Its configuration, logs and metrics are on this machine.

@@ -3,19 +3,14 @@
 use metadata_raft::dashboard::explain::{Explanation, Wait};
 
 use crate::commands::Context;
-use crate::error::{Kind, Result};
+use crate::error::Result;
 use crate::output;
 
 /// Runs `volume explain`.
 pub async fn run(volume: &str, context: &mut Context) -> Result<()> {
     let query = [("volume", volume)];
     let found = context.metadata.view::<Explanation>("explain", &query);
-    let found = found.await.map_err(|error| {
-        match error.kind == Kind::NotFound && error.to_string().contains("unknown view") {
-            true => error.hint("upgrade the metadata members to use this command"),
-            false => error,
-        }
-    })?;
+    let found = found.await?;
     let name = match found.kind.as_str() {
         "live" => found.name.clone(),
         kind => format!("{} ({kind})", found.name),
