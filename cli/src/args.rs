@@ -6,8 +6,8 @@ use std::time::Duration;
 use ashlar_platform::input::duration;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
-use crate::commands;
 use crate::output::Format;
+use crate::{commands, examples};
 
 /// Manage an Ashlar cluster: replicated block storage on the nodes' local disks
 #[derive(Parser, Debug)]
@@ -121,17 +121,53 @@ pub enum Command {
     },
 }
 
-/// The complete grammar, in which every `list` is also `ls`, and every `delete` or `remove` is `rm`.
+/// Other names of commands. A row has a command's path, or its name in any group; the synonym that
+/// the help lists; and further ones. A sibling's name takes precedence.
+const SYNONYMS: [(&str, &str, &[&str]); 15] = [
+    ("list", "ls", &[]),
+    ("delete", "rm", &["remove", "destroy"]),
+    ("remove", "rm", &["delete"]),
+    ("show", "get", &["describe", "inspect", "info"]),
+    ("update", "set", &["edit", "modify"]),
+    ("volume set", "update", &["edit", "modify"]),
+    ("volume resize", "expand", &["grow", "extend"]),
+    ("volume clone", "copy", &["fork"]),
+    ("snapshot create", "take", &[]),
+    // `kubectl ashlar` must know these too, because a revert runs in the backup pod.
+    ("snapshot revert", "rollback", &["restore"]),
+    ("trash restore", "undelete", &["recover"]),
+    ("schedule pause", "suspend", &[]),
+    ("schedule resume", "unpause", &[]),
+    ("node drain", "evacuate", &[]),
+    ("scrub stop", "cancel", &[]),
+];
+
+/// The complete grammar, with synonyms and examples.
 pub fn grammar() -> clap::Command {
-    fn with_aliases(command: clap::Command) -> clap::Command {
-        let command = match command.get_name() {
-            "list" => command.visible_alias("ls"),
-            "delete" | "remove" => command.visible_alias("rm"),
-            _ => command,
-        };
-        command.mut_subcommands(with_aliases)
-    }
-    with_aliases(Cli::command())
+    complete(Cli::command(), "")
+}
+
+/// Completes the subcommands of `parent`. Its `path` is empty, or ends with a space.
+fn complete(parent: clap::Command, path: &str) -> clap::Command {
+    let siblings = parent.get_subcommands();
+    let names = siblings.flat_map(|command| command.get_name_and_visible_aliases());
+    let taken: Vec<String> = names.map(str::to_owned).collect();
+    let is_free = |alias: &&str| !taken.iter().any(|name| name == alias);
+    parent.mut_subcommands(|mut command| {
+        let name = command.get_name().to_owned();
+        let path = format!("{path}{name}");
+        if let Some((_, listed, others)) =
+            SYNONYMS.iter().find(|row| row.0 == name || row.0 == path)
+        {
+            command = command
+                .visible_aliases([*listed].into_iter().filter(is_free))
+                .aliases(others.iter().copied().filter(is_free));
+        }
+        if let Some(examples) = examples::of(&path) {
+            command = command.after_help(examples);
+        }
+        complete(command, &format!("{path} "))
+    })
 }
 
 impl Cli {
@@ -168,6 +204,27 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent() {
         grammar().debug_assert();
+    }
+
+    #[test]
+    fn every_synonym_selects_its_command() {
+        let grammar = grammar();
+        for (path, listed, others) in SYNONYMS {
+            let (group, name) = path.rsplit_once(' ').unwrap_or(("", path));
+            let groups = grammar
+                .get_subcommands()
+                .filter(|g| group.is_empty() || g.get_name() == group);
+            let groups: Vec<_> = groups
+                .filter(|g| g.get_subcommands().any(|c| c.get_name() == name))
+                .collect();
+            assert!(!groups.is_empty(), "{path}");
+            for group in groups {
+                for synonym in others.iter().chain([&listed]) {
+                    let found = group.find_subcommand(synonym).unwrap().get_name();
+                    assert!(found == name || found == *synonym, "{path}: {synonym}");
+                }
+            }
+        }
     }
 
     /// The CLI reference is generated from the help texts.

@@ -14,6 +14,7 @@ mod client;
 mod commands;
 mod dev;
 mod dispatch;
+mod examples;
 mod kubectl;
 mod output;
 mod progress;

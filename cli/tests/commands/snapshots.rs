@@ -69,6 +69,22 @@ fn deleting_a_source_reports_that_clones_keep_its_data() {
 }
 
 #[test]
+fn clone_and_expand_are_verbs() {
+    let c = Cluster::with_volumes(&["a"]);
+    c.initialize("a");
+    c.ok("snapshot take a --name s");
+    let clone = c.json("snapshot clone s b --size 2GiB --label k=v");
+    assert_eq!(clone["parent"]["snapshot"], "s");
+    assert_eq!(clone["size_bytes"], 2u64 << 30);
+    assert_eq!(clone["labels"]["k"], "v");
+    assert_eq!(c.json("volume clone a c")["parent"]["volume"], "a");
+    c.run("volume clone a c").exits(4);
+    c.run("volume clone none d").exits(3);
+    c.ok("volume expand a 3GiB");
+    assert_eq!(c.json("volume get a")["size_bytes"], 3u64 << 30);
+}
+
+#[test]
 fn creating_under_an_existing_name_is_a_conflict() {
     let c = Cluster::with_volumes(&["a"]);
     c.ok("snapshot create a --name s");

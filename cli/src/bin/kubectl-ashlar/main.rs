@@ -96,7 +96,7 @@ impl Arguments {
             }
             ["backup", "claims" | "init", ..] => Ok(MEMBER),
             ["backup", ..]
-            | ["snapshot", "revert", ..]
+            | ["snapshot", "revert" | "rollback" | "restore", ..]
             | ["volume", "import" | "export" | "keys", ..] => Ok(TOOLBOX),
             _ => Ok(MEMBER),
         }
@@ -204,6 +204,7 @@ mod tests {
             ("-o json backup list", Some("backup")),
             ("backup claims", Some("metadata")),
             ("snapshot revert monday", Some("backup")),
+            ("snapshot rollback db monday", Some("backup")),
             ("metadata backup file", None),
             ("doctor", None),
         ] {

@@ -51,6 +51,13 @@ pub enum SnapshotCommand {
         /// Select the newer snapshot by name or ID
         snapshot: String,
     },
+    /// Create a volume from a snapshot. The clone is available immediately
+    Clone {
+        /// Select the snapshot by name or ID
+        snapshot: String,
+        #[command(flatten)]
+        clone: Box<super::volume::CloneArgs>,
+    },
     /// Revert a detached volume to one of its snapshots
     Revert(revert::RevertArgs),
     /// Revert a volume whose lock was abandoned, as the child of the metadata leader
@@ -192,6 +199,11 @@ pub async fn run(command: &SnapshotCommand, context: &mut Context) -> Result<()>
         SnapshotCommand::Show { snapshot } => show(snapshot, context).await,
         SnapshotCommand::Extents { snapshot } => diff::extents(snapshot, context).await,
         SnapshotCommand::Diff { base, snapshot } => diff::diff(base, snapshot, context).await,
+        SnapshotCommand::Clone { snapshot, clone } => {
+            let id = context.metadata.snapshot(snapshot).await?.snapshot_id;
+            let source = pb::create_volume_request::Source::SnapshotId(id);
+            Box::pin(clone.run(source, context)).await
+        }
         SnapshotCommand::Revert(args) => revert::run(args, context).await,
         SnapshotCommand::EndAbandoned {
             snapshot,

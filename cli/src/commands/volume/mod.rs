@@ -20,6 +20,7 @@ use std::collections::HashMap;
 use ashlar_platform::input::labels::Labels;
 use ashlar_platform::os::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::rpc::metadata::create_volume_request::Source;
 use ashlar_proto::weight::Weight;
 use clap::{Args, Subcommand};
 use serde::Serialize;
@@ -36,6 +37,13 @@ use crate::{output, size};
 pub enum VolumeCommand {
     /// Create a thin-provisioned volume or a clone
     Create(CreateArgs),
+    /// Clone a volume, which may be in use. The clone is available immediately
+    Clone {
+        /// Select the source by name or ID
+        volume: String,
+        #[command(flatten)]
+        clone: CloneArgs,
+    },
     /// List volumes
     List {
         /// List only the volumes in this pool
@@ -116,6 +124,25 @@ pub struct CreateArgs {
     size: Option<u64>,
     #[command(flatten)]
     source: clone::SourceArgs,
+    #[command(flatten)]
+    settings: NewVolumeArgs,
+}
+
+/// Arguments of `volume clone` and `snapshot clone`, after the source.
+#[derive(Args, Debug)]
+pub struct CloneArgs {
+    /// Name the new volume
+    name: String,
+    /// Set a larger size, such as 20GiB [default: the source's size]
+    #[arg(long, value_parser = size::argument)]
+    size: Option<u64>,
+    #[command(flatten)]
+    settings: NewVolumeArgs,
+}
+
+/// The settings of a new volume or clone.
+#[derive(Args, Debug)]
+struct NewVolumeArgs {
     /// Place the replicas in this pool. A clone starts in its source's pool and migrates in the
     /// background [default: the only pool, or the source's]
     #[arg(long)]
@@ -148,7 +175,14 @@ pub struct CreateArgs {
 /// Runs a command.
 pub fn run<'a>(command: &'a VolumeCommand, context: &'a mut Context) -> super::Running<'a> {
     match command {
-        VolumeCommand::Create(args) => Box::pin(create(args, context)),
+        VolumeCommand::Create(args) => Box::pin(async move {
+            let source = args.source.find(context).await?;
+            create(&args.name, args.size, source, &args.settings, context).await
+        }),
+        VolumeCommand::Clone { volume, clone } => Box::pin(async move {
+            let source = context.metadata.volume(volume).await?.volume_id;
+            clone.run(Source::VolumeId(source), context).await
+        }),
         VolumeCommand::List { pool, selector } => {
             Box::pin(view::list(pool.as_deref(), selector, context))
         }
@@ -174,8 +208,20 @@ pub fn run<'a>(command: &'a VolumeCommand, context: &'a mut Context) -> super::R
     }
 }
 
-async fn create(args: &CreateArgs, context: &mut Context) -> Result<()> {
-    let source = args.source.find(context).await?;
+impl CloneArgs {
+    /// Creates the clone.
+    pub(super) async fn run(&self, source: Source, context: &mut Context) -> Result<()> {
+        create(&self.name, self.size, Some(source), &self.settings, context).await
+    }
+}
+
+async fn create(
+    name: &str,
+    size: Option<u64>,
+    source: Option<Source>,
+    args: &NewVolumeArgs,
+    context: &mut Context,
+) -> Result<()> {
     let pool = match &args.pool {
         Some(pool) => pool.clone(),
         None if source.is_some() => String::new(),
@@ -185,8 +231,8 @@ async fn create(args: &CreateArgs, context: &mut Context) -> Result<()> {
     labels.extend(args.weight.map(Weight::label));
     let request = pb::CreateVolumeRequest {
         request_id: request_id(),
-        name: args.name.clone(),
-        size_bytes: args.size.unwrap_or(0),
+        name: name.to_owned(),
+        size_bytes: size.unwrap_or(0),
         pool,
         replicas: args.replicas.unwrap_or(0),
         min_replicas: args.min_replicas.unwrap_or(0),
@@ -198,7 +244,7 @@ async fn create(args: &CreateArgs, context: &mut Context) -> Result<()> {
         must_be_new: true,
         ..pb::CreateVolumeRequest::default()
     };
-    let doing = format!("create volume {:?}", args.name);
+    let doing = format!("create volume {name:?}");
     let mut volume = context
         .metadata
         .call(&doing, request, async |mut c, q| c.create_volume(q).await)
