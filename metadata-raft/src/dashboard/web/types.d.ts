@@ -192,6 +192,8 @@ export interface Schedule {
 export interface LogEvent {
   kind: string;
   name: string;
+  /** Empty or absent if an earlier release recorded it. */
+  sentence?: string;
   object: string;
   detail: string;
   caller: string | null;
@@ -239,6 +241,7 @@ export interface Responses {
       name: string;
       user: string | null;
       method: string;
+      sentence?: string;
       object: string;
       outcome: string;
       why: string;
