@@ -132,7 +132,7 @@ impl Controller for ControllerService {
         &self,
         request: Request<rpc::CreateVolumeRequest>,
     ) -> Answer<rpc::CreateVolumeResponse> {
-        self.answer_change(self.create(request.into_inner()).await)
+        self.answer_change(Box::pin(self.create(request.into_inner())).await)
     }
 
     async fn delete_volume(

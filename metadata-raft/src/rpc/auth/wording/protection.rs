@@ -7,8 +7,8 @@ use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::unstable::control::{self, AcquireLockRequest, DiscardLockedRequest, LockMode};
 
 use super::{
-    CREATE, Changes, DELETE, Names, Phrase, REQUEST, START, Worded as _, labels, list, name,
-    period, phrases, rate, sorted,
+    CREATE, Changes, DELETE, Names, Phrase, REQUEST, START, labels, list, name, period, phrases,
+    rate, sorted,
 };
 use crate::model::Target;
 
