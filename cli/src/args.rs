@@ -198,6 +198,7 @@ const EXIT_CODES: &str = "Exit codes: 0 success, 1 error, 2 invalid usage, 3 not
      precondition, 5 unavailable or timed out.";
 
 #[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
 
