@@ -9,6 +9,7 @@ pub(crate) mod cache;
 pub(crate) mod nbd;
 
 use std::ops::Range;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::try_join_all;
@@ -23,6 +24,9 @@ use crate::{BackupError, Manifest, Repository};
 /// Reads are split at its multiples. It divides every page size.
 const WINDOW_BYTES: u64 = 2 << 20;
 const WINDOWS_IN_FLIGHT: usize = 8;
+/// A file system does not repeat a failed read, so one waits this long for the store.
+const OUTAGE_MAX: Duration = Duration::from_secs(180);
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
 /// An open backup. Reads may be concurrent, and may be cancelled.
 pub struct BlockReader {
@@ -100,7 +104,7 @@ impl BlockReader {
     /// # Errors
     /// A block of the range is lost, the store failed, or the range exceeds the volume.
     pub async fn read(&self, offset: u64, length: u32) -> Result<Bytes, ReadError> {
-        let read = self.read_windows(offset, length.into());
+        let read = patiently(|| Box::pin(self.read_windows(offset, length.into())));
         self.explain(offset, length.into(), read.await).await
     }
 
@@ -109,7 +113,7 @@ impl BlockReader {
     /// # Errors
     /// The map of the range is lost, the store failed, or the range is empty or exceeds the volume.
     pub async fn extent(&self, offset: u64, length: u64) -> Result<Extent, ReadError> {
-        let found = self.first_extent(offset, length);
+        let found = patiently(|| Box::pin(self.first_extent(offset, length)));
         self.explain(offset, length, found.await).await
     }
 
@@ -204,5 +208,28 @@ impl BlockReader {
             length,
             cause,
         })
+    }
+}
+
+/// Repeats an attempt while the store fails without an answer about the object or the credentials.
+async fn patiently<T, F>(attempt: impl Fn() -> F) -> crate::Result<T>
+where
+    F: Future<Output = crate::Result<T>>,
+{
+    let (began, mut is_logged) = (Instant::now(), false);
+    loop {
+        let error = match attempt().await {
+            Err(error) if began.elapsed() < OUTAGE_MAX => error,
+            result => return result,
+        };
+        let is_outage = matches!(&error, BackupError::Storage { source, .. }
+            if matches!(source, object_store::Error::Generic { .. }));
+        if !is_outage || error.is_damage() {
+            return Err(error);
+        }
+        if !std::mem::replace(&mut is_logged, true) {
+            tracing::warn!("{error}; retrying for up to {OUTAGE_MAX:?}");
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
 }

@@ -15,20 +15,23 @@ mod overlay;
 mod tools;
 
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ashlar_backup::unstable::BlockReader;
+use ashlar_platform::os::io_flusher;
 use ashlar_platform::terminal;
 use clap::Args;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use serde::Serialize;
+use tokio::signal::unix::{SignalKind, signal};
 
 use self::image::Image;
 use self::luks::{Key, LuksArgs};
 use self::overlay::Overlay;
-use self::tools::{Contents, Region};
+use self::tools::{Contents, ReadAhead, Region};
 use super::{RepositoryArgs, describe};
 use crate::error::{CliError, Context as _, Result};
 use crate::output::Output;
@@ -107,6 +110,11 @@ pub(super) async fn run(args: &MountArgs, output: Output) -> Result<()> {
     let overlay = Overlay::new(BlockReader::new(&repository, &manifest)?)
         .context(|| "create a scratch file in TMPDIR".to_owned())?;
     let stop = termination()?.boxed().shared();
+    // While this process is stopped, every access to the files hangs, so Ctrl-Z does nothing.
+    let suspend = SignalKind::from_raw(rustix::process::Signal::TSTP.as_raw());
+    let _ignored = signal(suspend).context(|| "listen for signals".to_owned())?;
+    io_flusher::write_for_others();
+    warn_if_public(&directory);
     let (image, mut released) = Image::mount(overlay, stop.clone())
         .context(|| "mount the image, which needs /dev/fuse and CAP_SYS_ADMIN".to_owned())?;
     let mut mounter = Mounter {
@@ -114,6 +122,7 @@ pub(super) async fn run(args: &MountArgs, output: Output) -> Result<()> {
         key,
         stop: stop.clone(),
         mounted: None,
+        read_aheads: Vec::new(),
     };
     let disk = Region {
         path: image.path(),
@@ -168,6 +177,21 @@ fn mount_point(directory: &Path) -> Result<PathBuf> {
     }
 }
 
+/// The backup's modes replace those of the directory, so only its parents can keep other users out.
+fn warn_if_public(directory: &Path) {
+    let is_open = |parent: &Path| {
+        parent
+            .metadata()
+            .is_ok_and(|found| found.mode() & 0o001 != 0)
+    };
+    if directory.ancestors().skip(1).all(is_open) {
+        terminal::warn(
+            "other users of this host can read the files that their modes allow; to prevent that, \
+             mount below a private directory such as /root",
+        );
+    }
+}
+
 /// The volume if it is recognized, or else its partitions if one of them is.
 async fn parts(disk: Region<'_>) -> Result<Vec<Part<'_>>> {
     let is_known = |part: &Part<'_>| !matches!(part.contents, Contents::Unknown);
@@ -211,13 +235,14 @@ struct Mounter {
     stop: Stop,
     /// The ids and the device number of the mount at `directory`.
     mounted: Option<Vec<u8>>,
+    read_aheads: Vec<ReadAhead>,
 }
 
 impl Mounter {
     async fn mount_disk(&mut self, disk: Region<'_>, only: Option<u32>) -> Result<Vec<MountView>> {
         let parts = parts(disk).await?;
         if let Some(part) = parts.iter().find(|part| part.partition == only) {
-            let mount = self.mount_part(part, &self.directory).await?;
+            let mount = self.mount_part(part, &self.directory.clone()).await?;
             self.mounted = self.top_mount();
             return Ok(vec![mount]);
         }
@@ -249,14 +274,14 @@ impl Mounter {
         }
     }
 
-    async fn mount_part(&self, part: &Part<'_>, path: &Path) -> Result<MountView> {
+    async fn mount_part(&mut self, part: &Part<'_>, path: &Path) -> Result<MountView> {
         if !matches!(part.contents, Contents::FileSystem(_) | Contents::Luks) {
             return Err(unsupported(&part.contents));
         }
         let device = tools::attach(part.region, part.sector_bytes).await?;
         let file_system = match &part.contents {
             Contents::Luks => self.mount_encrypted(&device, path).await,
-            contents => mount_device(&device, contents, path).await,
+            contents => self.mount_device(&device, contents, path).await,
         };
         warn_of(tools::detach_after_use(&device).await);
         Ok(MountView {
@@ -266,7 +291,7 @@ impl Mounter {
         })
     }
 
-    async fn mount_encrypted(&self, encrypted: &Path, path: &Path) -> Result<String> {
+    async fn mount_encrypted(&mut self, encrypted: &Path, path: &Path) -> Result<String> {
         let name = format!("backup-{}", uuid::Uuid::new_v4().simple());
         let device = luks::device(&name);
         let mount = async {
@@ -276,11 +301,27 @@ impl Mounter {
                 offset: 0,
                 length: 0,
             };
-            mount_device(&device, &tools::probe(all).await?, path).await
+            self.mount_device(&device, &tools::probe(all).await?, path)
+                .await
         };
         let file_system = mount.await;
         warn_of(luks::close_after_use(&name).await);
         file_system
+    }
+
+    /// Returns the type of the file system.
+    async fn mount_device(
+        &mut self,
+        device: &Path,
+        contents: &Contents,
+        path: &Path,
+    ) -> Result<String> {
+        let Contents::FileSystem(kind) = contents else {
+            return Err(unsupported(contents));
+        };
+        tools::mount(device, kind, path).await?;
+        self.read_aheads.extend(ReadAhead::raise(device));
+        Ok(kind.clone())
     }
 
     /// The topmost mount at the directory. `stat` would fail once XFS has shut down.
@@ -306,16 +347,6 @@ impl Mounter {
             false => Ok(()),
         }
     }
-}
-
-/// Returns the type of the file system.
-async fn mount_device(device: &Path, contents: &Contents, path: &Path) -> Result<String> {
-    let Contents::FileSystem(kind) = contents else {
-        return Err(unsupported(contents));
-    };
-    tools::mount(device, kind, path).await?;
-    tools::read_ahead(device);
-    Ok(kind.clone())
 }
 
 /// A layer that stays is no reason to withhold the files.

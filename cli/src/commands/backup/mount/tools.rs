@@ -7,6 +7,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 
+use ashlar_platform::terminal;
+use rustix::mount::MountFlags;
 use tokio::process::Command;
 
 use crate::error::{CliError, Result};
@@ -132,15 +134,42 @@ pub(super) async fn mount(device: &Path, kind: &str, directory: &Path) -> Result
     };
     let mut mount = Command::new("mount");
     mount.args(["--types", kind, "--options", options]);
-    run(mount.arg(device).arg(directory)).await.map(drop)
+    run(mount.arg(device).arg(directory)).await?;
+    // An absolute link would make `cp` hand out a file of the host. Older util-linux lacks the option.
+    let flags = MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV;
+    let flags = flags | MountFlags::BIND | MountFlags::NOSYMFOLLOW;
+    if let Err(error) = rustix::mount::mount_remount(directory, flags, "") {
+        terminal::warn(&format!(
+            "symbolic links may lead to this host's files: {error}"
+        ));
+    }
+    Ok(())
 }
 
-/// Raises the read-ahead of a mounted device, if sysfs is writable.
-pub(super) fn read_ahead(device: &Path) {
-    if let Ok(number) = device.metadata().map(|device| device.rdev()) {
+/// The raised read-ahead of a mounted device. Dropping it restores the old one, which a loop device
+/// would otherwise pass on to its next user.
+pub(super) struct ReadAhead {
+    setting: String,
+    old: String,
+}
+
+impl ReadAhead {
+    /// `None` unless sysfs is writable.
+    pub fn raise(device: &Path) -> Option<Self> {
+        let number = device.metadata().ok()?.rdev();
         let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
         let setting = format!("/sys/dev/block/{major}:{minor}/queue/read_ahead_kb");
-        let _ = std::fs::write(setting, READ_AHEAD_KIB);
+        let old = std::fs::read_to_string(&setting).ok()?;
+        std::fs::write(&setting, READ_AHEAD_KIB).ok()?;
+        Some(Self { setting, old })
+    }
+}
+
+impl Drop for ReadAhead {
+    fn drop(&mut self) {
+        if std::fs::read_to_string(&self.setting).is_ok_and(|now| now.trim() == READ_AHEAD_KIB) {
+            let _ = std::fs::write(&self.setting, &self.old);
+        }
     }
 }
 

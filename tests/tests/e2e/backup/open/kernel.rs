@@ -15,7 +15,7 @@ fn world() -> Option<World> {
     }
     have(&["mkfs.ext4", "mkfs.xfs", "xfs_io", "fdisk", "partx"]).then(|| {
         let world = World::new(2, 1 << 20);
-        world.sh("mkdir m tree; head -c 3M /dev/urandom >tree/a; seq 9999 >tree/b");
+        world.sh("chmod 700 .; mkdir m tree; head -c 3M /dev/urandom >tree/a; seq 9999 >tree/b");
         world
     })
 }
@@ -48,7 +48,7 @@ fn files_that_only_the_journal_has_appear() {
         // The shutdown flushes the journal, and writes nothing else.
         world.sh(&format!(
             "truncate -s {size} live; mkfs.{kind} -q live
-             unshare -m sh -ec 'mount -o loop live m; cp -r tree m; sync m/tree/a m/tree/b
+             unshare -m sh -ec 'mount -o loop live m; cp -r tree m; ln -s /etc/passwd m/link; sync m/tree/a m/tree/b
                                 xfs_io -x -c \"shutdown -f\" m; cp live image; umount m
                                 mount -o loop,ro,norecovery image m; test ! -e m/tree/a; umount m'"
         ));
@@ -56,6 +56,7 @@ fn files_that_only_the_journal_has_appear() {
         let mut mount = world.start(&format!("mount {id} m"));
         assert_eq!(mount.view["mounts"][0]["file_system"], kind);
         world.sh("diff -r tree m/tree; ! touch m/new || exit 1; mkdir n");
+        world.sh("test -L m/link; ! cat m/link || exit 1");
         let devices = world.loop_devices("m");
 
         let mut second = world.start("mount --latest v n");

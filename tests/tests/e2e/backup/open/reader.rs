@@ -111,6 +111,23 @@ fn a_lost_block_fails_alone_until_it_is_back() {
 }
 
 #[test]
+fn a_read_waits_for_a_store_that_fails_for_a_while() {
+    let (world, image) = (World::new(2, SEGMENT), noise(1, 8 * BLOCK));
+    let (_, reader) = world.open(&image);
+    assert!(world.lost(&reader, &image[..BLOCK]).is_empty());
+    // Every path through this link fails with ELOOP.
+    world.sh("mv repository aside; ln -s repository repository");
+    let (last, at) = (&image[7 * BLOCK..], 7 * BLOCK as u64);
+    world.runtime.block_on(async {
+        let mut read = Box::pin(reader.read(at, BLOCK as u32));
+        let early = tokio::time::timeout(Duration::from_secs(1), &mut read).await;
+        assert!(early.is_err(), "{:?}", early.map(|read| read.map(drop)));
+        world.sh("rm repository; mv aside repository");
+        assert_eq!(read.await.unwrap(), last);
+    });
+}
+
+#[test]
 fn an_open_backup_outlasts_repacking_and_reports_its_own_deletion() {
     let (world, mut rng) = (World::new(2, SEGMENT), Rng::new(1));
     let mut image = noise(1, 256 * BLOCK);
