@@ -59,13 +59,21 @@ impl State {
         Ok(Answer::Pool(pool))
     }
 
+    /// The seconds for which the trash would keep a volume. A half-written one skips it.
+    pub(crate) fn time_in_trash(&self, volume: &super::Volume) -> u64 {
+        match volume.reverting {
+            Some(_) => 0,
+            None => self.trash_retention(volume.pool),
+        }
+    }
+
     /// D1.
     pub(super) fn trash_volume(&mut self, id: VolumeId, now_unix_ms: u64) -> Response {
         let Some(volume) = self.deletable(id)? else {
             return Ok(Answer::Done);
         };
-        let retention = self.trash_retention(volume.pool);
-        if retention == 0 || volume.reverting.is_some() {
+        let retention = self.time_in_trash(&volume);
+        if retention == 0 {
             return self.remove_or_hide(&volume);
         }
         self.hide(&volume)?;

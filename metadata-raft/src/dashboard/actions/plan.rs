@@ -16,6 +16,7 @@ use crate::dashboard::view;
 
 /// The label of everything that the CSI driver creates.
 const CSI_NAME: &str = "csi.ashlar.io/name";
+const MAY_BE_OWNED: &str = "A VolumeSnapshot may own it. If so, delete that instead.";
 /// Volumes that the text of a purge names.
 const NAMED_MAX: usize = 10;
 
@@ -197,7 +198,11 @@ impl Plan {
             what += &format!(" The group {group} then lacks this volume.");
         }
         self.destroy(name, what);
-        if snapshot.labels.contains_key(CSI_NAME) {
+        let Some(labels) = &snapshot.labels else {
+            self.note = Some(MAY_BE_OWNED.to_owned());
+            return;
+        };
+        if labels.contains_key(CSI_NAME) {
             self.leave_to_volume_snapshot(id, &format!("snapshot delete {id}"));
         } else if snapshot.clones > 0 {
             let note = "Clones use it, so it frees no space until they are deleted or flattened.";
@@ -208,6 +213,7 @@ impl Plan {
     fn judge_backup(&mut self, id: &str, listed: Option<&Backup>) {
         self.note = Some("Other backups stay complete. `ashlar backup gc` frees the space.".into());
         let Some(backup) = listed else {
+            self.note = Some(MAY_BE_OWNED.to_owned());
             return self.destroy(id, format!("This deletes backup {id} permanently."));
         };
         let (volume, taken) = (&backup.volume, time(backup.snapshot_unix_ms));

@@ -45,8 +45,8 @@ pub(super) struct Snapshot {
     pub group: Option<String>,
     #[serde(default)]
     pub clones: u64,
-    #[serde(default)]
-    pub labels: BTreeMap<String, String>,
+    /// An older leader omits them.
+    pub labels: Option<BTreeMap<String, String>>,
 }
 
 #[derive(Deserialize)]

@@ -64,7 +64,7 @@ pub(super) fn detail(cx: &Context, query: &str) -> Result<Detail, Status> {
                 replicas: volume.replicas,
                 min_replicas: volume.min_replicas,
                 limits: scene.state.limits(volume.id),
-                trash_retention_seconds: scene.state.trash_retention(volume.pool),
+                trash_retention_seconds: scene.state.time_in_trash(&volume),
             },
         }
     }))
