@@ -75,11 +75,20 @@ impl Times {
 
     /// The shortest time between two of the next due times, or 0 if there is one at most.
     pub(crate) fn shortest_gap_ms(&self, after_unix_ms: u64) -> u64 {
+        self.gaps_ms(after_unix_ms).into_iter().min().unwrap_or(0)
+    }
+
+    /// Their mean, likewise.
+    pub(crate) fn mean_gap_ms(&self, after_unix_ms: u64) -> u64 {
+        let gaps = self.gaps_ms(after_unix_ms);
+        gaps.iter().sum::<u64>() / gaps.len().max(1) as u64
+    }
+
+    fn gaps_ms(&self, after_unix_ms: u64) -> Vec<u64> {
         const SAMPLES: usize = 32;
         let times = std::iter::successors(self.next(after_unix_ms), |at| self.next(*at));
         let times = Vec::from_iter(times.take(SAMPLES));
-        let gaps = times.windows(2).map(|pair| pair[1].saturating_sub(pair[0]));
-        gaps.min().unwrap_or(0)
+        Vec::from_iter(times.windows(2).map(|pair| pair[1].saturating_sub(pair[0])))
     }
 
     /// The start of the minute. Due times are whole minutes, so searches can start there.

@@ -144,9 +144,7 @@ impl Run<'_> {
     /// The schedule's current rule (J15), or `None` if all backups must stay.
     async fn kept(&self) -> Result<Option<Kept>> {
         const OPERATION: &str = "read the schedule's retention";
-        if self.cluster.feature_level().await? < LEVEL {
-            return Ok(Some(Kept::newest(self.job.keep)));
-        }
+        let may_be_older = self.cluster.feature_level().await? < LEVEL;
         let schedule_id = self.job.id.clone().unwrap_or_default().schedule_id;
         let request = ListRetentionsRequest { schedule_id };
         let send = |channel| {
@@ -154,7 +152,12 @@ impl Run<'_> {
             async move { SchedulesClient::new(channel).list_retentions(request).await }
         };
         let response = self.cluster.call_any_service(OPERATION, send).await;
-        let response = response.map_err(|error| call_failure(OPERATION, &error))?;
+        let response = match response {
+            Err(_) if may_be_older => {
+                return Ok(Some(Kept::newest(self.job.keep)));
+            }
+            response => response.map_err(|error| call_failure(OPERATION, &error))?,
+        };
         if response.is_overwriting {
             tracing::info!("postponing retention: a restore in place is running");
             return Ok(None);

@@ -38,6 +38,20 @@ impl State {
         }
     }
 
+    /// The snapshots to delete at the end of a run, by the rule of that moment. The count of the
+    /// run's start must not meet the ages of its end.
+    pub(crate) fn outdated_after_run(&self, schedule: ScheduleId) -> Vec<SnapshotId> {
+        let current = self.schedules().by_id(schedule).filter(|s| !s.paused);
+        current.map_or_else(Vec::new, |schedule| self.outdated_snapshots(schedule))
+    }
+
+    /// The count for a backup worker that knows no ages. It must delete nothing that they keep.
+    pub(crate) fn count_for_older_worker(&self, schedule: ScheduleId) -> u32 {
+        let current = self.schedules().by_id(schedule);
+        let by_count = current.filter(|_| self.keep_for(schedule).is_none());
+        by_count.map_or(u32::MAX, |schedule| schedule.keep)
+    }
+
     /// The snapshots that a schedule's newest run is to delete, once it has taken its own.
     pub fn outdated_snapshots(&self, schedule: &Schedule) -> Vec<SnapshotId> {
         let mut taken = BTreeMap::<VolumeId, Vec<&Snapshot>>::new();
@@ -70,7 +84,11 @@ impl State {
             }
             // The clock and the number of runs must agree (K2).
             let now_unix_ms = schedule.last.as_ref().map_or(0, |run| run.began_unix_ms);
-            let by_runs = schedule.runs_since(newest).saturating_mul(rule.interval_ms);
+            let times = Times::parse(&schedule.cron)
+                .ok()
+                .filter(|_| !rule.keep_for.is_none());
+            let mean_ms = times.map_or(0, |times| times.mean_gap_ms(schedule.dealt_unix_ms));
+            let by_runs = schedule.runs_since(newest).saturating_mul(mean_ms);
             idle_ms = by_runs.min(now_unix_ms.saturating_sub(newest.created_unix_ms));
         }
         let is_in_use = |s: &Snapshot| {

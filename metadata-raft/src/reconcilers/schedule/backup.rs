@@ -43,10 +43,7 @@ pub(super) async fn dispatch(cx: &Context, schedule: &Schedule, run: &Run) -> Op
     match selection.and_then(|selection| job(&schedule, selection)) {
         Ok(mut job) => {
             job.verified_until_ms = verified_until_ms(cx, &schedule);
-            // J15. An older worker knows only the count, and must delete nothing.
-            if !cx.consensus.state().keep_for(schedule.id).is_none() {
-                job.keep = u32::MAX;
-            }
+            job.keep = cx.consensus.state().count_for_older_worker(schedule.id);
             cx.leader.backup_runs().start(id, job);
         }
         Err(message) => return Some(End::Failed(message)),

@@ -112,7 +112,7 @@ async fn take(
 
 /// Deletes the schedule's expired snapshots.
 async fn retain(cx: &Context, schedule: &Schedule) -> Result<(), String> {
-    let outdated = cx.consensus.state().outdated_snapshots(schedule);
+    let outdated = cx.consensus.state().outdated_after_run(schedule.id);
     for part in outdated.chunks(validate::BATCH_MAX) {
         let request = pb::DeleteSnapshotsRequest {
             request_id: RequestKey::generate().0.to_vec(),

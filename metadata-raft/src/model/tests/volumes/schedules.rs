@@ -126,6 +126,40 @@ fn ages_are_in_the_image_and_go_with_their_schedule() {
 }
 
 #[test]
+fn a_run_deletes_by_the_rule_of_its_end() {
+    let id = schedule("nightly").id;
+    let by_count = UpdateSchedule {
+        keep: Some(100),
+        ..unchanged()
+    };
+    for (change, count) in [
+        (Operation::DeleteSchedule("nightly".to_owned()), u32::MAX),
+        (
+            Action::UpdateSchedule(by_count, Default::default()).operation(),
+            100,
+        ),
+    ] {
+        let mut m = with_ages();
+        assert_eq!(m.state.count_for_older_worker(id), u32::MAX);
+        m.ok(change);
+        assert_eq!(m.state.outdated_after_run(id), []);
+        assert_eq!(m.state.count_for_older_worker(id), count);
+    }
+}
+
+#[test]
+fn an_uneven_schedule_expires_the_snapshots_of_a_deleted_volume_in_time() {
+    let mut m = with_ages();
+    m.ok(Operation::UpdateSchedule(UpdateSchedule {
+        cron: Some("0,1 3 * * *".to_owned()),
+        ..unchanged()
+    }));
+    m.ok(Operation::DeleteVolume(VOLUME));
+    let left: Vec<_> = (6..=13).map(|n| left_after_run(&mut m, n)).collect();
+    assert_eq!(left.last(), Some(&0), "{left:?}");
+}
+
+#[test]
 fn by_age_only_a_deleted_volume_loses_its_last_snapshot() {
     let unselected = Operation::UpdateSchedule(UpdateSchedule {
         target: Some(Target::Labels([("a".to_owned(), "b".to_owned())].into())),
