@@ -195,8 +195,8 @@ fn label(request: &pb::SetVolumeLabelsRequest, names: Names<'_>) -> Phrase {
 fn delete(request: &pb::DeleteVolumeRequest, names: Names<'_>) -> Phrase {
     let volume = names.volume(&request.volume_id);
     match names.find_volume(&request.volume_id) {
-        Some(found) if !found.hidden && names.0.time_in_trash(&found) > 0 => {
-            let retention = period(names.0.time_in_trash(&found));
+        Some(found) if !found.hidden && names.0.time_in_trash(found) > 0 => {
+            let retention = period(names.0.time_in_trash(found));
             Phrase::new(MOVE, format!("{volume} to the trash for {retention}"))
         }
         Some(_) => Phrase::new(DELETE, format!("volume {volume}")),
