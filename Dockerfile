@@ -5,11 +5,11 @@
 #
 # Arguments:
 #   BASE      a Debian 12 image, or what is like it, for the result
-#   BUILDER   an image with Rust 1.90 or newer, a C compiler and Python 3.11 or newer
+#   BUILDER   an image with Rust 1.100 or newer, a C compiler and Python 3.11 or newer
 #   BINARIES  build (compile here) or prebuilt (take release programs, and the output of packaging/notices.py
 #             as THIRD-PARTY-NOTICES.txt, from ./dist)
 ARG BASE=debian:bookworm-slim
-ARG BUILDER=rust:1.90-bookworm
+ARG BUILDER=rust:1.100-bookworm
 ARG BINARIES=build
 
 FROM ${BUILDER} AS build

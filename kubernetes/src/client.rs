@@ -137,6 +137,7 @@ impl Client {
         };
         let invalid = |error: tower::BoxError| AccountError::Client(account.url.clone(), error);
         // An error means that a provider is installed already.
+        #[expect(deprecated, reason = "all TLS uses ring (deny.toml)")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let url = account.url.parse();
         let mut config = Config::new(url.map_err(|e| invalid(Box::new(e)))?);
@@ -343,6 +344,7 @@ mod tests {
 
     /// Serves an empty object over TLS until the process exits.
     fn serve(own: &CertifiedKey<KeyPair>) -> SocketAddr {
+        #[expect(deprecated, reason = "all TLS uses ring (deny.toml)")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let key = PrivateKeyDer::try_from(own.signing_key.serialize_der()).unwrap();
         let config = ServerConfig::builder_with_provider(provider)

@@ -177,6 +177,19 @@ mod tests {
         }
     }
 
+    /// A stored schedule whose expression no longer parses would never run again.
+    #[test]
+    fn the_odd_expressions_that_releases_accepted_still_run() {
+        for text in [
+            "0 3,15, * * *",
+            "0 0 * * jan",
+            "0 0 * * 1,L",
+            "0 0 * * 5#2L",
+        ] {
+            assert!(Times::parse(text).unwrap().next(0).is_some(), "{text}");
+        }
+    }
+
     #[test]
     fn invalid_expressions_are_refused() {
         for wrong in ["", "* * * *", "61 * * * *", "0 0 3 * * *", "x", "TZ=UTC"] {

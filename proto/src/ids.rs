@@ -75,27 +75,47 @@ macro_rules! uuid_newtype {
     };
 }
 
-uuid_newtype!(/// A cluster; every disk and every connection names it.
-    ClusterId);
-uuid_newtype!(/// A machine that runs a storage daemon or an nbd-client.
-    NodeId);
-uuid_newtype!(/// A disk, from its superblock.
-    DiskId);
-uuid_newtype!(/// A pool of disks.
-    PoolId);
-uuid_newtype!(/// A volume.
-    VolumeId);
-uuid_newtype!(/// A snapshot of a volume.
-    SnapshotId);
-uuid_newtype!(/// Snapshots of several volumes of one point in time.
-    SnapshotGroupId);
-uuid_newtype!(/// A mirror. Both of its clusters use the same id.
-    MirrorId);
-uuid_newtype!(/// A point in time of a mirror. Both of its clusters use the same id.
-    PointId);
-uuid_newtype!(/// A client (nbd-client). `serve` draws a new one at every start; the node service keeps its own, so that it may
+uuid_newtype!(
+    /// A cluster; every disk and every connection names it.
+    ClusterId
+);
+uuid_newtype!(
+    /// A machine that runs a storage daemon or an nbd-client.
+    NodeId
+);
+uuid_newtype!(
+    /// A disk, from its superblock.
+    DiskId
+);
+uuid_newtype!(
+    /// A pool of disks.
+    PoolId
+);
+uuid_newtype!(
+    /// A volume.
+    VolumeId
+);
+uuid_newtype!(
+    /// A snapshot of a volume.
+    SnapshotId
+);
+uuid_newtype!(
+    /// Snapshots of several volumes of one point in time.
+    SnapshotGroupId
+);
+uuid_newtype!(
+    /// A mirror. Both of its clusters use the same id.
+    MirrorId
+);
+uuid_newtype!(
+    /// A point in time of a mirror. Both of its clusters use the same id.
+    PointId
+);
+uuid_newtype!(
+    /// A client (nbd-client). `serve` draws a new one at every start; the node service keeps its own, so that it may
     /// open again what it holds.
-    ClientId);
+    ClientId
+);
 
 /// Granted by Raft; strictly increasing per volume. A request with a lower epoch than the replica's
 /// fence is refused.

@@ -130,7 +130,7 @@ fn of_copies(
 
 /// Whether a disk's first block has an MBR with a partition, as GPT disks do too.
 fn has_partitions(block: &[u8]) -> bool {
-    let entries = || block[446..510].chunks_exact(16);
+    let entries = || block[446..510].as_chunks::<16>().0.iter();
     block[510..512] == [0x55, 0xaa]
         && entries().all(|entry| matches!(entry[0], 0 | 0x80))
         && entries().any(|entry| entry[4] != 0)

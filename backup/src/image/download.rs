@@ -39,6 +39,7 @@ pub(super) async fn start(url: &str) -> Result<Download> {
     };
     let parsed = url::Url::parse(url).map_err(|error| failed(Kind::Usage, error.to_string()))?;
     // The HTTP client needs a cryptography provider. One that is already installed will do.
+    #[expect(deprecated, reason = "all TLS uses ring (deny.toml)")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let client = Client::builder()
         .user_agent(concat!("ashlar/", env!("CARGO_PKG_VERSION")))

@@ -213,7 +213,10 @@ impl Filesystem for File {
         let due = state
             .queue
             .transfer(Instant::now(), offset, size.into(), false);
-        for (at, out) in (offset..).step_by(BLOCK).zip(data.chunks_exact_mut(BLOCK)) {
+        for (at, out) in (offset..)
+            .step_by(BLOCK)
+            .zip(data.as_chunks_mut::<BLOCK>().0)
+        {
             if let Some(block) = state.blocks.get(&at) {
                 out.copy_from_slice(block);
             }
@@ -241,7 +244,7 @@ impl Filesystem for File {
             .queue
             .transfer(Instant::now(), offset, size.into(), true);
         state.last_write = due;
-        for (at, block) in (offset..).step_by(BLOCK).zip(data.chunks_exact(BLOCK)) {
+        for (at, block) in (offset..).step_by(BLOCK).zip(data.as_chunks::<BLOCK>().0) {
             state.store(at, block);
         }
         self.reply_at(due, move || reply.written(size));

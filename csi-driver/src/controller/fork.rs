@@ -64,7 +64,7 @@ struct Fork {
 impl Fork {
     fn point_for(&self, claim: &PersistentVolumeClaim) -> Option<Point> {
         let is_granted = self.status["newClaimUid"].as_str()? == claim.uid()?;
-        let point = Some(&self.status["point"]).filter(|_| is_granted)?;
+        let point = is_granted.then_some(&self.status["point"])?;
         let id = point["id"].as_str()?.parse().ok()?;
         match point["type"].as_str()? {
             "Snapshot" => Some(Point::Snapshot(id)),

@@ -86,7 +86,9 @@ impl KdfQueue {
 
     async fn watch<'a>(&'a self, pid: Option<u32>, mut permit: Permit<'a>) -> Infallible {
         let Some(pid) = pid.and_then(|pid| Pid::from_raw(pid.try_into().ok()?)) else {
-            return std::future::pending().await;
+            loop {
+                std::future::pending::<()>().await;
+            }
         };
         loop {
             let mut blocked = 0;

@@ -285,7 +285,7 @@ impl Handshake {
             (info::NAME, &export.name),
             (info::DESCRIPTION, &export.description),
         ] {
-            if wanted.chunks_exact(2).any(|w| w == code.to_be_bytes()) {
+            if wanted.as_chunks().0.contains(&code.to_be_bytes()) {
                 item.clear();
                 item.extend_from_slice(&code.to_be_bytes());
                 item.extend_from_slice(text.as_bytes());

@@ -202,6 +202,7 @@ impl fmt::Debug for Tls {
 
 impl Credentials {
     fn load(directory: &Path) -> Result<Self, LoadError> {
+        #[expect(deprecated, reason = "all TLS uses ring (deny.toml)")]
         let provider = Arc::new(ring::default_provider());
         let files = Files::load(directory, &provider)?;
         Ok(Self {

@@ -61,7 +61,12 @@ impl PackSector {
         put(b, 12, &self.physical.to_le_bytes());
         put(b, 16, &self.replica.to_le_bytes());
         put(b, 24, &self.generation.to_le_bytes());
-        for (b, slot) in b[SLOTS_AT..].chunks_exact_mut(SLOT_BYTES).zip(&self.slots) {
+        for (b, slot) in b[SLOTS_AT..]
+            .as_chunks_mut::<SLOT_BYTES>()
+            .0
+            .iter_mut()
+            .zip(&self.slots)
+        {
             put(b, 0, &slot.stored.version.epoch.0.to_le_bytes());
             put(b, 8, &slot.stored.version.sequence.0.to_le_bytes());
             put(b, 16, &slot.stored.checksum.to_le_bytes());

@@ -244,7 +244,7 @@ impl Opened {
                     continue;
                 };
                 let data = reply.data.concat();
-                let mut blocks = data.chunks_exact(BLOCK_SIZE);
+                let mut blocks = data.as_chunks::<BLOCK_SIZE>().0.iter();
                 for info in &reply.blocks {
                     if info.state == BlockState::Data {
                         let block = blocks.next().expect("the data of a block");

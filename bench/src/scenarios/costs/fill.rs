@@ -90,7 +90,7 @@ pub(super) fn fill(disk: &Path, gib: u64, history: History) -> Result<()> {
     };
     let mut bytes = vec![0; SECTORS_PER_WRITE as usize * PAGE_SECTOR_BYTES];
     for first in (0..pages).step_by(SECTORS_PER_WRITE as usize) {
-        for (page, bytes) in (first..).zip(bytes.chunks_exact_mut(PAGE_SECTOR_BYTES)) {
+        for (page, bytes) in (first..).zip(bytes.as_chunks_mut::<PAGE_SECTOR_BYTES>().0) {
             let sector = PageSector {
                 state: PageState::Owned,
                 replica: owner.replica,

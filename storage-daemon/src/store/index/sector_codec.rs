@@ -28,7 +28,7 @@ impl Compressed {
     pub(super) fn new(block: &[u8; BLOCK_SIZE]) -> Self {
         let mut volumes = SmallVec::<[[u8; ID_BYTES]; 8]>::new();
         let mut body = Vec::with_capacity(BLOCK_SIZE);
-        for bytes in block.chunks_exact(PAGE_SECTOR_BYTES) {
+        for bytes in block.as_chunks::<PAGE_SECTOR_BYTES>().0 {
             body.put_u16(0);
             let start = body.len();
             if PackSector::owner_of(bytes).is_some() {
@@ -76,7 +76,7 @@ impl Compressed {
     /// Restores the block for writing. `None` unless every byte is as it was read.
     pub(super) fn expand(&self, block: u32, salt: u32) -> Option<Box<[u8; BLOCK_SIZE]>> {
         let mut bytes = Box::new([0; BLOCK_SIZE]);
-        for (index, out) in (0..).zip(bytes.chunks_exact_mut(PAGE_SECTOR_BYTES)) {
+        for (index, out) in (0..).zip(bytes.as_chunks_mut::<PAGE_SECTOR_BYTES>().0) {
             self.sector(block * SECTORS_PER_BLOCK + index, salt, out);
         }
         (crc32c::crc32c(&bytes[..]) == (&self.0[..]).get_u32()).then_some(bytes)
@@ -227,7 +227,7 @@ mod tests {
     fn a_block_is_restored_exactly_or_not_at_all() {
         let (mut rng, mut bytes) = (Rng::new(1), [0; BLOCK_SIZE]);
         for block in 0..500 {
-            for (physical, out) in (block * 8..).zip(bytes.chunks_exact_mut(PAGE_SECTOR_BYTES)) {
+            for (physical, out) in (block * 8..).zip(bytes.as_chunks_mut::<PAGE_SECTOR_BYTES>().0) {
                 any_sector(&mut rng, physical).encode_into(out, 7);
             }
             assert_eq!(

@@ -19,7 +19,11 @@ impl Recovery {
     pub(super) fn on_orphan(&mut self, bytes: Option<&[u8]>) {
         let bytes = bytes.unwrap_or_default();
         self.is_unbounded |= bytes.len() != PAGE_SIZE;
-        let checksums = bytes.chunks_exact(BLOCK_SIZE).map(block_checksum);
+        let checksums = bytes
+            .as_chunks::<BLOCK_SIZE>()
+            .0
+            .iter()
+            .map(|block| block_checksum(block));
         self.loss.marks.extend(checksums.map(Loss::mark));
     }
 }

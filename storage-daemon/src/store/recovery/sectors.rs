@@ -94,9 +94,9 @@ impl SectorScan {
         pages: Range<u32>,
         bytes: &[u8],
     ) {
-        let mut sectors = bytes.chunks_exact(PAGE_SECTOR_BYTES);
+        let mut sectors = bytes.as_chunks::<PAGE_SECTOR_BYTES>().0.iter();
         for page in pages {
-            let bytes = sectors.next().unwrap_or_default();
+            let bytes = sectors.next().map_or(&[][..], |sector| sector);
             if self
                 .intent
                 .as_ref()

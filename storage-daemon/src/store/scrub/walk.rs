@@ -241,10 +241,14 @@ impl Walk {
                 end,
                 ref mut suspect_to,
             } => {
-                let mut sectors = bytes.chunks_exact(PAGE_SECTOR_BYTES);
+                let mut sectors = bytes.as_chunks::<PAGE_SECTOR_BYTES>().0.iter();
                 let is_corrupt = |page: &u32| {
-                    Sector::verify(sectors.next().unwrap_or_default(), *page, s.device.salt)
-                        .is_err()
+                    Sector::verify(
+                        sectors.next().map_or(&[][..], |sector| sector),
+                        *page,
+                        s.device.salt,
+                    )
+                    .is_err()
                 };
                 let corrupt: Vec<u32> = (*first..end).filter(is_corrupt).collect();
                 if !corrupt.is_empty() && first >= suspect_to {

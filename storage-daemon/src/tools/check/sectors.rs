@@ -33,7 +33,8 @@ impl<I: Image + ?Sized> Check<'_, I> {
                 self.report
                     .problem(format!("sectors of pages from {} on: {error}", run.start))
             });
-            for (page, sector) in run.zip(bytes.unwrap_or_default().chunks_exact(PAGE_SECTOR_BYTES))
+            for (page, sector) in
+                run.zip(bytes.unwrap_or_default().as_chunks::<PAGE_SECTOR_BYTES>().0)
             {
                 match Sector::decode(sector, page, self.salt) {
                     Ok(Sector::Page(s))

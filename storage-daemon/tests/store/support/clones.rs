@@ -323,12 +323,12 @@ impl World {
                 other => panic!("{}: {other:?}", self.context),
             };
             let data = reply.data.concat();
-            let mut data = data.chunks_exact(4096);
+            let mut data = data.as_chunks::<4096>().0.iter();
             for (i, b) in reply.blocks.iter().enumerate() {
                 assert_ne!(b.state, BlockState::Bad, "{}", self.context);
                 if b.state == BlockState::Data {
                     let at = (chunk, i as u32);
-                    assert!(data.next().unwrap() == content(at.0, at.1, b.version));
+                    assert!(data.next().unwrap()[..] == content(at.0, at.1, b.version));
                     image.insert(at, b.version);
                 }
             }

@@ -9,7 +9,7 @@ pub fn content(chunk: u32, block: u32, version: Version) -> Vec<u8> {
     );
     // Word by word: it is made for every block that is read.
     let mut bytes = vec![0; BLOCK_SIZE];
-    for word in bytes.chunks_exact_mut(8) {
+    for word in bytes.as_chunks_mut::<8>().0 {
         word.copy_from_slice(&rng.next().to_le_bytes());
     }
     bytes

@@ -7,7 +7,7 @@ use nbd_client::nbd::{Connection, Negotiated};
 /// Kinds, offsets and lengths of one byte each become requests near interesting borders.
 fn requests(choices: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    for choice in choices.chunks_exact(5) {
+    for choice in choices.as_chunks::<5>().0 {
         let [kind, flags, cookie, offset, length] = [0, 1, 2, 3, 4].map(|at| choice[at]);
         out.extend_from_slice(&0x2560_9513_u32.to_be_bytes());
         out.extend_from_slice(&u16::from(flags).to_be_bytes());

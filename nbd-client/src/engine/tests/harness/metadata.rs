@@ -25,7 +25,7 @@ impl World {
                 if !beside {
                     self.clean = false;
                     self.reader_revoked = false;
-                    self.view.holder = Some(id).filter(|_| !stands_in);
+                    self.view.holder = (!stands_in).then_some(id);
                     self.view.readers.clear();
                 }
                 if !stands_in {

@@ -272,8 +272,8 @@ fn a_lost_trim_is_made_up_for_while_a_replica_remembers_it() {
         flush(&mut w, c);
     }
     w.disks[2].live.insert(places[0], before);
-    for d in 0..2 {
-        assert_eq!(w.disks[d].live.get(&places[0]), None, "forgotten");
+    for disk in &w.disks[..2] {
+        assert_eq!(disk.live.get(&places[0]), None, "forgotten");
     }
     let report = scrub(&mut w, c);
     assert_eq!(

@@ -3,7 +3,7 @@
 #![cfg(target_endian = "little")]
 
 use std::io::Cursor;
-use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::os::fd::AsFd as _;
 
 use neli::{FromBytesWithInput as _, ToBytes as _};
 
