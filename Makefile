@@ -73,7 +73,7 @@ test-long: ## Run every test at full length, with chaos, fuzzing, an upgrade and
 
 docs: ## Regenerate the CLI and Helm values references
 	$(CARGO) build --workspace --bins --locked
-	@.ci/generate_reference.py $(TARGET)/debug
+	@.ci/generate-reference.sh $(TARGET)/debug
 
 sim: ## Run the simulator for HOURS (default 8), and shrink the failures
 	$(CARGO) run --release --locked -p ashlar-tests --bin ashlar-sim -- --hours $(or $(HOURS),8) --shrink

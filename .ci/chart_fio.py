@@ -11,7 +11,7 @@ import yaml
 (CONTAINER,) = yaml.safe_load(Path(sys.argv[1]).read_text())["spec"]["template"]["spec"]["containers"]
 
 
-def run(size: str) -> "subprocess.CompletedProcess[str]":
+def run(size: str) -> subprocess.CompletedProcess[str]:
     variables = {"SIZE": size, "RUNTIME": "200ms"}
     assert variables.keys() == {variable["name"] for variable in CONTAINER["env"]}
     with tempfile.TemporaryDirectory(dir=sys.argv[2]) as volume:

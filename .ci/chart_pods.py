@@ -141,7 +141,7 @@ class Pod:
         variables = [f"{name}={value}" for name, value in self.environment(container).items()]
         return ["chroot", user, str(root), "/usr/bin/env", "-i", *variables, *command]
 
-    def start(self, container: Object) -> "subprocess.Popen[bytes]":
+    def start(self, container: Object) -> subprocess.Popen[bytes]:
         self.root = root = self.machine.directory("root")
         for name in "etc", "proc", "dev", "lib":
             (root / name).mkdir()
@@ -182,7 +182,7 @@ class Pod:
         wait_until(f"{self.name} runs", find)
         return int(find())
 
-    def execute(self, *command: str) -> "subprocess.CompletedProcess[str]":
+    def execute(self, *command: str) -> subprocess.CompletedProcess[str]:
         """As `kubectl exec`."""
         inside = ["nsenter", f"--target={self.pid()}", "--mount", "--net", "--pid"]
         inside += self.enter(self.container, self.root, list(command))

@@ -69,9 +69,9 @@ class Command:
     about: list[str]
     usage: str
     options: list[Row]
-    children: list["Command"]
+    children: list[Command]
 
-    def descendants(self) -> Iterator["Command"]:
+    def descendants(self) -> Iterator[Command]:
         for child in self.children:
             yield child
             yield from child.descendants()
@@ -196,7 +196,9 @@ class Values:
 
     def __init__(self, text: str) -> None:
         self._lines = text.splitlines()
-        self._root = yaml.compose(text, yaml.SafeLoader)
+        root = yaml.compose(text, yaml.SafeLoader)
+        assert root is not None, "values.yaml is empty"
+        self._root = root
         self._defaults = yaml.safe_load(text)
 
     def render(self, schema: Schema) -> str:

@@ -1,27 +1,32 @@
 #!/bin/sh
 # Installs the linters, at pinned versions, into target/dev-tools.
-# Usage: .ci/install-dev-tools.sh [browser]    browser: only Playwright, for the dashboard's tests
+# Usage: .ci/install-dev-tools.sh [browser]    browser: only the Python of the tests, with Playwright and PyYAML
 set -eu
 cd "$(dirname "$0")/.."
 tools=$(realpath -m "${CARGO_TARGET_DIR:-target}/dev-tools")
 checkers="actionlint=1.7.12 cargo-deny=0.19.0"
-linters="ruff==0.16.9 mypy==2.3.0 types-PyYAML==6.0.12.20260815"
-playwright="playwright==1.66.1"
+linters="ruff==0.17.9 mypy==2.5.0 types-PyYAML==6.0.12.20261230"
+libraries="playwright==1.66.1 PyYAML==6.0.5"
+
+python=$(cat .python-version)
+found=$(python3 --version 2>/dev/null | cut -d ' ' -f 2)
+printf '%s\n' "$python" "${found:-0}" | sort --check=quiet --version-sort ||
+    { echo "Python $python or newer is needed, but ${found:-none} is installed" >&2 && exit 1; }
 
 if [ "${1:-}" = browser ]; then
-    [ "$(cat "$tools/browser/.stamp" 2>/dev/null)" != "$playwright" ] || exit 0
-    python3 -m venv "$tools/browser"
-    "$tools/browser/bin/pip" install --quiet --disable-pip-version-check --no-compile "$playwright"
-    echo "$playwright" >"$tools/browser/.stamp"
+    [ "$(cat "$tools/browser/.stamp" 2>/dev/null)" != "$python $libraries" ] || exit 0
+    python3 -m venv --clear "$tools/browser"
+    # shellcheck disable=SC2086 # a list of packages
+    "$tools/browser/bin/pip" install --quiet --disable-pip-version-check --no-compile $libraries
+    echo "$python $libraries" >"$tools/browser/.stamp"
     exit
 fi
 
 # TypeScript and Biome, for the dashboard.
 if ! cmp -s .config/dashboard/package-lock.json "$tools/node/.stamp"; then
-    command -v npm >/dev/null || .ci/install-tools.sh install npm
     mkdir -p "$tools/node"
     cp .config/dashboard/package.json .config/dashboard/package-lock.json "$tools/node"
-    (cd "$tools/node" && npm ci --loglevel=error --ignore-scripts --no-audit --no-fund)
+    (cd "$tools/node" && npm ci --engine-strict --loglevel=error --ignore-scripts --no-audit --no-fund)
     cp .config/dashboard/package-lock.json "$tools/node/.stamp"
 fi
 
@@ -36,7 +41,7 @@ if .ci/install-conda.sh "$tools/checkers" $checkers; then
 else
     checkers=
 fi
-python3 -m venv "$tools/python"
+python3 -m venv --clear "$tools/python"
 # shellcheck disable=SC2086 # a list of packages
 "$tools/python/bin/pip" install --quiet --disable-pip-version-check $linters
 ln -sf ../python/bin/ruff ../python/bin/mypy "$tools/bin"

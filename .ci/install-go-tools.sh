@@ -24,8 +24,8 @@ flock 9
 # name         package                                  version
 tools='
 kubeconform    github.com/yannh/kubeconform/cmd/kubeconform  v0.8.0
-versitygw      github.com/versity/versitygw/cmd/versitygw  v1.8.0
-csi-sanity     github.com/kubernetes-csi/csi-test/v5/cmd/csi-sanity  v5.6.0
+versitygw      github.com/versity/versitygw/cmd/versitygw  v1.12.0
+csi-sanity     github.com/kubernetes-csi/csi-test/v5/cmd/csi-sanity  v5.7.0
 '
 # Programs of this repository: name, directory of its module.
 own='
@@ -56,7 +56,7 @@ if is_wanted vault; then
 fi
 
 if ! command -v go >/dev/null; then
-    echo "SKIPPED the Go tools: there is no go command; install Go 1.26 or newer" >&2
+    echo "SKIPPED the Go tools: there is no go command; install Go 1.27 or newer" >&2
     [ "${CI:-}" != true ]
     exit
 fi

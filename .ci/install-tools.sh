@@ -12,7 +12,7 @@ set -eu
 
 demo="fio libnbd-bin qemu-utils"
 test="$demo python3-libnbd e2fsprogs xfsprogs cryptsetup-bin openssl ca-certificates curl unzip zstd rsync"
-lint="shellcheck python3-venv"
+lint=shellcheck
 images="buildah debootstrap binutils"
 kubernetes="$images user-mode-linux busybox kmod iproute2 iptables nftables e2fsprogs openssl procps python3-yaml"
 kubernetes="$kubernetes crun containernetworking-plugins dropbear-bin openssh-client systemd dbus postgresql-15"

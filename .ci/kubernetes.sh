@@ -33,7 +33,8 @@ fail() {
     save() {
         buildah push --quiet "$1" "docker-archive:$tools/images/$3.tar:$2"
     }
-    python3 -c 'import yaml' 2>/dev/null || PATH=/usr/bin:$PATH
+    .ci/install-dev-tools.sh browser
+    PATH=$target/dev-tools/browser/bin:$PATH
     value() {
         python3 -c 'import sys, yaml
 value = yaml.safe_load(open(sys.argv[1]))

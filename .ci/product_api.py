@@ -39,14 +39,14 @@ class Item:
     def inner(self) -> Any:
         return self.json["inner"][self.kind]
 
-    def get(self, ids: list[int | None]) -> list["Item"]:
+    def get(self, ids: list[int | None]) -> list[Item]:
         return [Item(self.crate, self.crate["index"][str(id_)]) for id_ in ids if str(id_) in self.crate["index"]]
 
     def definition_of(self, id_: int) -> str:
         """The path at which an item is defined, which may be private."""
         return "::".join(self.crate["paths"].get(str(id_), {}).get("path", []))
 
-    def shape(self) -> tuple[list["Item"], bool]:
+    def shape(self) -> tuple[list[Item], bool]:
         """The public fields of a struct or variant, and whether it has no others."""
         shape = self.inner["kind"]
         if isinstance(shape, str):
@@ -56,7 +56,7 @@ class Item:
             return self.get(fields), None not in fields
         return self.get(fields["fields"]), not fields["has_stripped_fields"]
 
-    def members(self) -> list["Item"]:
+    def members(self) -> list[Item]:
         """Public fields, variants, and the items of a trait or of inherent impls."""
         if self.kind == "trait":
             return self.get(self.inner["items"])

@@ -7,7 +7,7 @@ jobs:
   test-long:
     runs-on: ${{ vars.RUNNER || 'ubuntu-24.04' }}
     timeout-minutes: 720
-    container: { image: "rust:1.95-bookworm", options: --privileged --init --shm-size=8g }
+    container: { image: "rust:1.100-bookworm", options: --privileged --init --shm-size=8g }
     steps:
       - uses: actions/checkout@v5
         with: { fetch-depth: 0, persist-credentials: false }
@@ -16,7 +16,7 @@ jobs:
   audit:
     runs-on: ${{ vars.RUNNER || 'ubuntu-24.04' }}
     timeout-minutes: 15
-    container: { image: "rust:1.95-bookworm", options: --privileged --init --shm-size=8g }
+    container: { image: "rust:1.100-bookworm", options: --privileged --init --shm-size=8g }
     steps:
       - uses: actions/checkout@v5
         with: { fetch-depth: 0, persist-credentials: false }

@@ -9,7 +9,7 @@ jobs:
     permissions: { contents: write, packages: write }
     env:
       REGISTRY: ${{ vars.REGISTRY }}
-    container: { image: "rust:1.95-bookworm", options: --privileged --init --shm-size=8g }
+    container: { image: "rust:1.100-bookworm", options: --privileged --init --shm-size=8g }
     steps:
       - uses: actions/checkout@v5
         with: { fetch-depth: 0, persist-credentials: false }

@@ -12,7 +12,7 @@ jobs:
       matrix: { target: [check, test, test-system, check-api] }
     runs-on: ${{ vars.RUNNER || 'ubuntu-24.04' }}
     timeout-minutes: 90
-    container: { image: "rust:1.95-bookworm", options: --privileged --init --shm-size=8g }
+    container: { image: "rust:1.100-bookworm", options: --privileged --init --shm-size=8g }
     steps:
       - uses: actions/checkout@v5
         with: { fetch-depth: 0, persist-credentials: false }

@@ -49,7 +49,7 @@ fn images() {
 
 #[test]
 fn generated_references_are_current() {
-    check("generate_reference.py", &["--check"]);
+    check("generate-reference.sh", &["--check"]);
 }
 
 #[test]

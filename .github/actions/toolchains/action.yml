@@ -4,7 +4,11 @@ runs:
   using: composite
   steps:
     - uses: actions/setup-go@v6
-      with: { go-version: "1.26", cache: false }
+      with: { go-version: "1.27", cache: false }
+    - uses: actions/setup-python@v6
+      with: { python-version-file: .python-version }
+    - uses: actions/setup-node@v6
+      with: { node-version: "26", package-manager-cache: false }
     - uses: mamba-org/setup-micromamba@v2
       with: { init-shell: none }
     - shell: sh

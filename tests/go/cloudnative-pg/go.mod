@@ -1,7 +1,7 @@
 // The CloudNativePG operator, which is also the instance manager in its PostgreSQL pods.
 module ashlar.io/tests/cloudnative-pg
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/acobaugh/osrelease v0.1.0 // indirect

@@ -1,7 +1,7 @@
 // The controller and the sidecar of csi-addons, at the version that the chart names.
 module ashlar.io/tests/csi-addons
 
-go 1.26.0
+go 1.27.0
 
 require github.com/csi-addons/kubernetes-csi-addons v0.13.0
 

@@ -1,7 +1,7 @@
 // The CSI sidecars that the module proxy has without the numbers of their releases.
 module ashlar.io/tests/csi-probes
 
-go 1.26.0
+go 1.27.0
 
 tool (
 	github.com/kubernetes-csi/livenessprobe/cmd/livenessprobe

@@ -1,7 +1,7 @@
 // The two controllers of Flux that install a Helm chart.
 module ashlar.io/tests/flux
 
-go 1.26.0
+go 1.27.0
 
 require (
 	cel.dev/expr v0.24.0 // indirect

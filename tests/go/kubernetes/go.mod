@@ -1,7 +1,7 @@
 // Programs of a real Kubernetes for tests, at the release that the CSI sidecars are built with, which are those of the chart.
 module ashlar.io/tests/kubernetes
 
-go 1.26.0
+go 1.27.0
 
 tool (
 	ashlar.io/tests/kubernetes/agnhost
