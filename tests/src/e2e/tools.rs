@@ -26,6 +26,13 @@ const REST_MAX: Duration = Duration::from_millis(500);
 /// The same for what soon passes; see [`catch`].
 const REST_MAX_PASSING: Duration = Duration::from_millis(200);
 
+/// `target/PROFILE`. Cargo's layout below it is not stable, but its lock file is there.
+pub(super) fn profile_directory() -> PathBuf {
+    let exe = std::env::current_exe().expect("the test has a path");
+    let found = exe.ancestors().find(|dir| dir.join(".cargo-lock").exists());
+    found.expect("the test is below target/PROFILE").to_owned()
+}
+
 /// A binary of this workspace, beside the test's own (target/PROFILE), or in ASHLAR_BIN_DIR.
 ///
 /// # Panics
@@ -34,12 +41,7 @@ pub fn binary(name: &str) -> PathBuf {
     if let Some(dir) = std::env::var_os("ASHLAR_BIN_DIR") {
         return PathBuf::from(dir).join(name);
     }
-    let exe = std::env::current_exe().expect("the test has a path");
-    let dir = exe
-        .parent()
-        .and_then(|deps| deps.parent())
-        .expect("target/PROFILE/deps/test");
-    let path = dir.join(name);
+    let path = profile_directory().join(name);
     assert!(
         path.exists(),
         "{} is not built: run `cargo build --workspace --bins` first (make test does)",
@@ -66,11 +68,7 @@ pub fn place(name: &str, directory: &Path) {
 /// If the test has no path.
 pub fn go_tool(name: &str) -> String {
     let directory = std::env::var_os("ASHLAR_GO_TOOLS").map(PathBuf::from);
-    let beside = || {
-        let exe = std::env::current_exe().expect("the test has a path");
-        let target = exe.ancestors().nth(3).expect("target/PROFILE/deps/test");
-        target.join("go-tools")
-    };
+    let beside = || profile_directory().with_file_name("go-tools");
     let path = directory.unwrap_or_else(beside).join(name);
     path.to_string_lossy().into_owned()
 }

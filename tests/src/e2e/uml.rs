@@ -63,11 +63,7 @@ impl Kernel {
 
 /// Where `.ci/install-kernel.sh` puts Debian's kernel: `ASHLAR_KERNEL_DIR`, or `target/kernel`.
 fn debian_kernel() -> PathBuf {
-    let in_target = || {
-        let exe = std::env::current_exe().expect("the test has a path");
-        let target = exe.ancestors().nth(3).expect("target/PROFILE/deps/test");
-        target.join("kernel")
-    };
+    let in_target = || super::tools::profile_directory().with_file_name("kernel");
     std::env::var_os("ASHLAR_KERNEL_DIR").map_or_else(in_target, PathBuf::from)
 }
 
