@@ -23,7 +23,10 @@ architecture=${ARCHITECTURE:-$(dpkg --print-architecture)}
 # dpkg-shlibdeps runs only in a source package.
 touch "$work/debian/control"
 mkdir "$root/DEBIAN"
-depends=$(cd "$work" && DEB_HOST_ARCH=$architecture dpkg-shlibdeps -O ${QEMU_LD_PREFIX:+"-l$QEMU_LD_PREFIX/lib"} debian/ashlar/usr/bin/*)
+# A compiler from elsewhere may put its own libgcc, which no package has, before Debian's.
+libraries=${QEMU_LD_PREFIX:+$QEMU_LD_PREFIX/lib}
+libraries=${libraries:-/lib/$(dpkg-architecture -qDEB_HOST_MULTIARCH)}
+depends=$(cd "$work" && DEB_HOST_ARCH=$architecture dpkg-shlibdeps -O "-l$libraries" debian/ashlar/usr/bin/*)
 # The target has these libraries under other names than the cross toolchain.
 depends=$(echo "$depends" | sed -e "s/-$architecture-cross//g" -e "s/:$architecture//g")
 cat >"$root/DEBIAN/control" <<END

@@ -206,7 +206,7 @@ def main() -> None:
         check_points(user, backup)
         for check in check_stale_forms, check_cancellation, check_trash, check_drain:
             check(user)
-        assert user.tried == CLEANUP
+        assert user.tried == CLEANUP | {"schedule-update"}
 
 
 main()

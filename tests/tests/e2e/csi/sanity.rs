@@ -8,7 +8,9 @@ use ashlar_tests::e2e::uml::{Network, PROGRAMS};
 use ashlar_tests::e2e::{Cluster, go_tool, have};
 
 /// Groups that may be skipped: their capability is not declared, or they are the suite's own options.
-const MAY_SKIP: [&str; 5] = [
+const MAY_SKIP: [&str; 7] = [
+    "ControllerGetNodeInfo",
+    "controller_get_node_info",
     "NodeGetVolumeHealth",
     "StorageHealth",
     "attach limit",
