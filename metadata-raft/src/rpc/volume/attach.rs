@@ -68,17 +68,15 @@ pub(crate) async fn open_volume(
     })
 }
 
-/// Rejects a client that is too old, and records the feature level of any other. An evictable
-/// client also counts as reachable now, because it may not have sent a report yet (R11).
+/// Rejects a client that is too old, and records the feature level of any other. That client
+/// also counts as reachable now, because it may not have sent a report yet (R11).
 fn admit_client(cx: &Context, request: &pb::OpenVolumeRequest) -> Result<(), Fault> {
     let (client, speaks) = (&request.client_id, request.speaks_level);
     let client = convert::id("client_id", client, ClientId::from_slice)?;
     check_level(cx, "this client", speaks, &request.release)?;
     let (mut liveness, now) = (cx.leader.liveness(), Instant::now());
     liveness.client_levels.hear(now, client, speaks);
-    if request.lasting {
-        liveness.hear_client(now, client);
-    }
+    liveness.hear_client(now, client);
     Ok(())
 }
 

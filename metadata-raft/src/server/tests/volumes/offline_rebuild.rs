@@ -282,3 +282,16 @@ async fn a_claim_that_a_disk_is_gone_is_refused_before_the_leader_gives_it_up() 
     assert!(!excludes(&cluster, 1, 102, for_good).await);
     assert!(excludes(&cluster, 1, 102, for_good - 1).await);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn any_client_counts_as_reachable_from_its_open() {
+    let cluster = Cluster::start(1).await;
+    cluster.populate().await;
+    let mut client = cluster.client(1);
+    let volume = create(&mut client, "v").await.unwrap();
+    let asked = Instant::now();
+    client.open_volume(open(&volume, 1)).await.unwrap();
+    let (now, leader) = (Instant::now(), &cluster.members[&1].member.context.leader);
+    let silence = leader.liveness().client_silence(now, ClientId([1; 16]));
+    assert!(silence.unwrap() <= now - asked, "{silence:?}");
+}
