@@ -147,6 +147,10 @@ impl SpecArgs {
     }
 
     fn is_empty(&self) -> bool {
+        self.keeps_spec() && self.trash_retention.is_none()
+    }
+
+    fn keeps_spec(&self) -> bool {
         self.replicas.is_none()
             && self.failure_domain.is_none()
             && self.selector.is_empty()
@@ -154,7 +158,6 @@ impl SpecArgs {
             && self.overprovision.is_none()
             && self.flatten.is_none()
             && self.spread_zones.is_none()
-            && self.trash_retention.is_none()
     }
 
     /// Sets the trash retention, which is a separate request, and returns the resulting pool.
@@ -371,20 +374,18 @@ async fn update(name: &str, spec: &SpecArgs, context: &mut Context) -> Result<()
         return Err(CliError::usage("no changes specified")
             .hint("list the settings with `ashlar pool update --help`"));
     }
-    let current = context.metadata.pool(name).await?.spec.unwrap_or_default();
-    let request = pb::UpdatePoolRequest {
-        request_id: request_id(),
-        name: name.to_owned(),
-        spec: Some(spec.apply(current)),
-    };
-    let pool = context
-        .metadata
-        .call(
-            &format!("update pool {name:?}"),
-            request,
-            async |mut c, q| c.update_pool(q).await,
-        )
-        .await?;
+    let mut pool = context.metadata.pool(name).await?;
+    if !spec.keeps_spec() {
+        let request = pb::UpdatePoolRequest {
+            request_id: request_id(),
+            name: name.to_owned(),
+            spec: Some(spec.apply(pool.spec.unwrap_or_default())),
+        };
+        let doing = format!("update pool {name:?}");
+        let updated =
+            (context.metadata).call(&doing, request, async |mut c, q| c.update_pool(q).await);
+        pool = updated.await?;
+    }
     let view = PoolView::new(spec.set_trash_retention(pool, context).await?);
     let sentence = format!("updated pool {}", view.name);
     context.output.done(&view, &sentence)

@@ -503,6 +503,8 @@ async fn verify(ids: &[String], args: &RepositoryArgs, how: How, output: Output)
     ))
     .hint(match lines.iter().any(|line| line.contains("archive storage class")) {
         true => "archived objects are intact: restore them in the bucket, and verify again",
+        false if how.delete_damaged => "back up each volume again to upload the lost data, and delete \
+         the backups that remain corrupt",
         false => "run `ashlar backup verify --delete-damaged`, back up each volume again to upload the \
          lost data, and delete the backups that remain corrupt",
     }))

@@ -156,11 +156,8 @@ pub(crate) async fn get_volume(
         Ok::<_, Status>(volume.map(|v| clones::message(view, v)))
     })?;
     let mut volume = found.ok_or_else(|| {
-        let shown: String = request
-            .name
-            .chars()
-            .take(validate::NAME_BYTES_MAX)
-            .collect();
+        let name = request.name.chars().take(validate::NAME_BYTES_MAX);
+        let shown: String = id.map_or_else(|| name.collect(), |id| id.to_string());
         Status::not_found(format!(
             "volume {shown:?} does not exist; see `ashlar volume list`"
         ))

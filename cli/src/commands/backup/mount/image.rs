@@ -8,7 +8,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
 use fuser::{
@@ -33,6 +33,7 @@ const ATTRIBUTES_VALID: Duration = Duration::from_secs(3600);
 /// The path of the image. After it is dropped, the image lives as long as a loop device has it.
 pub(super) struct Image {
     path: PathBuf,
+    first_failure: Arc<OnceLock<String>>,
     _directory: TempDir,
 }
 
@@ -51,10 +52,12 @@ impl Image {
         rustix::mount::mount("ashlar-backup", &path, "fuse", flags, options.as_c_str())?;
         let image = Self {
             path,
+            first_failure: Arc::default(),
             _directory: directory,
         };
         let file = ImageFile {
             overlay: Arc::new(overlay),
+            first_failure: image.first_failure.clone(),
             runtime: Handle::current(),
             stop,
         };
@@ -73,6 +76,11 @@ impl Image {
     pub fn path(&self) -> &Path {
         &self.path
     }
+
+    /// Why a read has failed, if one has. Probing tools take that for an absent file system.
+    pub fn first_failure(&self) -> Option<String> {
+        self.first_failure.get().cloned()
+    }
 }
 
 impl Drop for Image {
@@ -85,6 +93,7 @@ impl Drop for Image {
 
 struct ImageFile {
     overlay: Arc<Overlay>,
+    first_failure: Arc<OnceLock<String>>,
     runtime: Handle,
     stop: Stop,
 }
@@ -159,6 +168,7 @@ impl Filesystem for ImageFile {
         reply: ReplyData,
     ) {
         let (overlay, stop) = (self.overlay.clone(), self.stop.clone());
+        let first_failure = self.first_failure.clone();
         self.runtime.spawn(async move {
             tokio::select! {
                 biased;
@@ -167,6 +177,7 @@ impl Filesystem for ImageFile {
                     Ok(data) => reply.data(&data),
                     Err(error) => {
                         tracing::error!("{error}");
+                        first_failure.get_or_init(|| error.to_string());
                         reply.error(Errno::EIO);
                     }
                 },

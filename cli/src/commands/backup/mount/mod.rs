@@ -130,6 +130,7 @@ pub(super) async fn run(args: &MountArgs, output: Output) -> Result<()> {
         length: manifest.size_bytes,
     };
     let mounts = Box::pin(mounter.mount_disk(disk, args.partition)).await;
+    let mounts = mounts.map_err(|error| image.first_failure().map_or(error, CliError::error));
     drop(image);
     let outcome = match mounts {
         _ if stop.clone().now_or_never().is_some() => Err(CliError::error("interrupted")),

@@ -138,6 +138,14 @@ fn losses_open_files_and_failures_leave_nothing_behind() {
     assert!(mount.log().contains("still open"), "{}", mount.log());
     drop(open.unwrap());
     world.assert_clean(&devices);
+
+    for pack in world.objects("packs") {
+        fs::remove_file(pack).unwrap();
+    }
+    let output = world.command(&format!("mount {id} m")).output().unwrap();
+    let shown = String::from_utf8_lossy(&output.stderr);
+    let verdict = shown.split_once("cannot mount").unwrap().1;
+    assert!(verdict.contains("is missing"), "{shown}");
 }
 
 #[test]
