@@ -151,6 +151,9 @@ pub struct Space {
     pub leftover_bytes: u64,
     /// Space that no replica has yet: mostly that reserved for writes in the WAL.
     pub overhead_bytes: u64,
+    /// The free space of offline disks, which no write can use.
+    #[serde(default)]
+    pub offline_free_bytes: u64,
     /// The volumes that use most, the largest first.
     pub largest: Vec<SpaceUser>,
 }
@@ -169,6 +172,9 @@ pub struct SpaceUser {
     pub kind: String,
     /// The number of its snapshots.
     pub snapshots: u64,
+    /// The names of its first clones.
+    #[serde(default)]
+    pub clones: Vec<String>,
     /// What it uses, with its snapshots.
     pub used_bytes: u64,
 }

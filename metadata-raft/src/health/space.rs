@@ -14,7 +14,7 @@ use crate::model::Disk;
 use crate::planner::DiskView as _;
 use crate::reports::{Space, SpaceUser};
 
-/// Users that a condition names.
+/// Users that a condition names, and clones that a user does.
 const NAMED_MAX: usize = 3;
 
 /// Divides the used space of some disks, and lists up to `limit` users.
@@ -30,6 +30,9 @@ pub(crate) fn of<'a>(
         let report = view.liveness.disk(disk.id);
         space.capacity_bytes += capacity;
         space.used_bytes += used;
+        if !view.alive(disk.id) {
+            space.offline_free_bytes += capacity.saturating_sub(used);
+        }
         space.overhead_bytes += used.saturating_sub(report.settled_bytes);
         for (id, bytes) in &report.volumes {
             let mut replicas = state.volume(*id).into_iter().flat_map(|v| v.all_replicas());
@@ -53,12 +56,17 @@ pub(crate) fn of<'a>(
         *sum += used_bytes;
         if used_bytes > 0 && space.largest.len() < limit {
             let snapshots = state.snapshots().of_volume(id, Default::default());
+            let clones = state.clones_of(id, None).filter_map(|id| state.volume(id));
+            let clones = clones
+                .take(NAMED_MAX)
+                .map(|clone| volume_name(state, clone));
             space.largest.push(SpaceUser {
                 id: id.to_string(),
                 name: volume.name.clone(),
                 claim: volume.claim(),
                 kind: kind.to_owned(),
                 snapshots: snapshots.filter(|s| s.is_listed()).count() as u64,
+                clones: clones.collect(),
                 used_bytes,
             });
         }

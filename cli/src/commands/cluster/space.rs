@@ -67,6 +67,9 @@ pub async fn show(pool: Option<&str>, context: &mut Context) -> Result<()> {
         let text = format!("{size} (no storage daemon divided it within --timeout)");
         fields.insert(2, ("Volumes or snapshots", text));
     }
+    if space.offline_free_bytes > 0 {
+        fields.push(("Free, but offline", size::format(space.offline_free_bytes)));
+    }
     context.output.object(&view, &fields)?;
     if space.largest.is_empty() {
         return Ok(());
@@ -128,6 +131,9 @@ fn remedy(user: &SpaceUser) -> String {
     match (user.kind.as_str(), user.snapshots) {
         ("trash", 0) => format!("ashlar trash purge {}", user.id),
         ("trash", _) => format!("ashlar trash purge {}, and delete its snapshots", user.id),
+        ("deleted", 0) if !user.clones.is_empty() => {
+            format!("flatten or delete its clones: {}", user.clones.join(", "))
+        }
         ("deleted", 0) => "flatten or delete its clones".to_owned(),
         ("deleted", _) => "delete its snapshots (`ashlar snapshot list`)".to_owned(),
         (_, 0) => "run fstrim in it".to_owned(),

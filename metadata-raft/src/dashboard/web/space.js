@@ -4,7 +4,7 @@
 import { get } from "./api.js";
 import { h } from "./dom.js";
 import { bytes, percent, whole } from "./format.js";
-import { buttons, card, table, volumeLink } from "./widgets.js";
+import { buttons, card, soft, table, volumeLink } from "./widgets.js";
 
 /**
  * The subject is a pool, or empty for all disks.
@@ -20,6 +20,7 @@ export const space = {
       "Leftover replicas": found.leftover_bytes,
       "Overhead and recent writes": found.overhead_bytes,
     });
+    const offline = found.offline_free_bytes ?? 0;
     let start = 0;
     const bars = parts.map(([, size], at) => {
       const width = (size * 100) / (found.capacity_bytes || 1);
@@ -35,7 +36,7 @@ export const space = {
     const rows = found.largest.map((v) => [
       volumeLink(v),
       v.claim ?? "–",
-      v.kind,
+      [v.kind, v.clones?.length ? soft(`Clones: ${v.clones.join(", ")}`) : null],
       whole(v.snapshots),
       bytes(v.used_bytes),
     ]);
@@ -53,7 +54,8 @@ export const space = {
             {},
             h("span", { class: "swatch free" }),
             "Free: ",
-            h("strong", {}, bytes(Math.max(0, found.capacity_bytes - found.used_bytes))),
+            h("strong", {}, bytes(Math.max(0, found.capacity_bytes - found.used_bytes - offline))),
+            offline > 0 && `, and ${bytes(offline)} on offline disks`,
           ),
         ),
         found.trash_bytes > 0 && buttons(h("a", { href: "#trash" }, "Review the trash")),

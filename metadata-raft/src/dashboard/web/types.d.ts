@@ -286,7 +286,16 @@ export interface Responses {
     trash_bytes: number;
     leftover_bytes: number;
     overhead_bytes: number;
-    largest: { id: string; name: string; claim: string | null; kind: string; snapshots: number; used_bytes: number }[];
+    offline_free_bytes?: number;
+    largest: {
+      id: string;
+      name: string;
+      claim: string | null;
+      kind: string;
+      snapshots: number;
+      clones?: string[];
+      used_bytes: number;
+    }[];
   };
 }
 

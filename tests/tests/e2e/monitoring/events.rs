@@ -310,6 +310,14 @@ fn space_is_divided_between_volumes_and_snapshots_while_their_disks_respond() {
     let space = cluster.json(&["--timeout", "90", "cluster", "space"]);
     assert_eq!(space["volume_bytes"], 11 << 20, "{space}");
 
+    assert_eq!(space["offline_free_bytes"], 0);
+    cluster.ok(&["volume", "create", "copy", "--from-snapshot", "s"]);
+
     cluster.ok(&["dev", "kill", "daemon-1"]);
     wait_parts([11, 0, 11]);
+    wait_until("the offline disk's free space", PATIENCE, || {
+        let space = cluster.json(&["--timeout", "2", "cluster", "space"]);
+        assert_eq!(space["largest"][0]["clones"][0], "copy");
+        (space["offline_free_bytes"] != 0).then_some(())
+    });
 }
