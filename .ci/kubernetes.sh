@@ -102,7 +102,8 @@ print(value)' $chart/values.yaml "$@"
     mkdir -p "$postgres/usr/local/bin" "$postgres/etc"
     for program in /usr/lib/postgresql/15/bin/*; do
         ln -s "$program" "$postgres/usr/local/bin"
-        ldd "$program" | sed -n 's|.*=> \(/usr\)\{0,1\}\(/[^ ]*\) .*|/usr\2|p'
+        # The host may prefer the libraries of another compiler.
+        LD_LIBRARY_PATH=/usr/lib/$(uname -m)-linux-gnu ldd "$program" | sed -n 's|.*=> \(/usr\)\{0,1\}\(/[^ ]*\) .*|/usr\2|p'
     done | sort -u | xargs cp -L --parents -t "$postgres"
     tar -C / --exclude=bitcode --exclude=man -cf - usr/lib/postgresql/15 usr/share/postgresql/15 usr/share/zoneinfo/Etc |
         tar -C "$postgres" -xf -
