@@ -5,10 +5,14 @@
 //! Invariants:
 //! - A member has at most one attempt in flight.
 //! - A round ends only when all its attempts have failed, so a slow member can still respond.
+//! - Time in which the caller did not run counts against neither an attempt nor the deadline.
 
 use std::time::Duration;
 
 use super::policy::{RetryLimit, RetryPolicy};
+
+/// A driver that is this much later than it was told to be has been stopped or starved.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// The next action for the driver of a [`Schedule`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -38,6 +42,9 @@ pub(super) struct Schedule {
     backoff: Duration,
     failed_rounds: u32,
     past_deadline: bool,
+    /// When the driver is due back at the latest. Like the times above, it excludes `paused`.
+    due: Duration,
+    paused: Duration,
 }
 
 struct Attempt {
@@ -58,11 +65,14 @@ impl Schedule {
             backoff: policy.backoff_min,
             failed_rounds: 0,
             past_deadline: false,
+            due: Duration::ZERO,
+            paused: Duration::ZERO,
         }
     }
 
     /// Advances the schedule. `preferred` is the member that the client currently favours.
     pub fn next(&mut self, now: Duration, preferred: usize) -> Step {
+        let now = self.without_pauses(now);
         if self.past_deadline || self.members == 0 {
             return Step::Stop;
         }
@@ -76,16 +86,31 @@ impl Schedule {
         }
         let expiries = self.in_flight.iter().map(|a| a.expires);
         match expiries.chain(next_start).min() {
-            Some(until) => Step::Wait(until),
+            Some(until) => {
+                self.due = until;
+                Step::Wait(until + self.paused)
+            }
             None => self.end_round(now),
         }
     }
 
     /// Records a retryable failure, which makes the next attempt due at once.
     pub fn failed(&mut self, now: Duration, member: usize) {
+        let now = self.without_pauses(now);
         self.in_flight.retain(|a| a.member != member);
         self.next_start = Some(now);
         self.past_deadline = matches!(self.policy.limit, RetryLimit::Deadline(at) if now >= at);
+    }
+
+    /// Discounts only the lateness, so a caller that is always late still reaches its deadline.
+    fn without_pauses(&mut self, now: Duration) -> Duration {
+        let late = now.saturating_sub(self.paused + self.due);
+        if late >= PAUSE_MIN {
+            self.paused += late;
+        }
+        let now = now.saturating_sub(self.paused);
+        self.due = self.due.max(now);
+        now
     }
 
     fn start(&mut self, now: Duration, preferred: usize) -> Step {
@@ -173,6 +198,41 @@ mod tests {
     fn backoff_doubles_up_to_its_maximum() {
         let (starts, _) = run(RetryPolicy::with_deadline(ms(3000)), &[false]);
         assert_eq!(starts, [0, 50, 150, 350, 750, 1550, 2550, 3550]);
+    }
+
+    #[test]
+    fn a_pause_of_the_caller_does_not_use_up_the_deadline() {
+        for is_reset in [false, true] {
+            let mut schedule = Schedule::new(RetryPolicy::with_deadline(ms(10_000)), 3);
+            assert_eq!(schedule.next(ms(0), 0), Step::Start(0));
+            assert_eq!(schedule.next(ms(0), 0), Step::Wait(ms(3000)));
+            if !is_reset {
+                let (member, after) = (0, ms(3000));
+                assert_eq!(
+                    schedule.next(ms(60_000), 0),
+                    Step::TimeOut { member, after }
+                );
+            }
+            schedule.failed(ms(60_000), 0);
+            assert_eq!(schedule.next(ms(60_000), 1), Step::Start(1));
+            assert_eq!(schedule.next(ms(60_000), 1), Step::Wait(ms(63_000)));
+        }
+    }
+
+    #[test]
+    fn a_caller_that_is_always_late_still_stops() {
+        let mut schedule = Schedule::new(RetryPolicy::with_deadline(ms(10_000)), 3);
+        let (mut now, mut starts) = (Duration::ZERO, 0);
+        while starts < 99 {
+            match schedule.next(now, starts % 3) {
+                Step::Start(_) => starts += 1,
+                Step::TimeOut { member, .. } => schedule.failed(now, member),
+                Step::BackOff { .. } => {}
+                Step::Wait(until) => now = until + ms(5000),
+                Step::Stop => break,
+            }
+        }
+        assert_eq!(starts, 4);
     }
 
     #[test]

@@ -14,6 +14,8 @@ use super::world::{World, is_locked};
 const CALLS: u64 = 32;
 /// An abandoned lock is reported within this time, and rolled back after it (O5).
 const REPORTED: std::ops::Range<Duration> = Duration::from_secs(25)..Duration::from_secs(55);
+/// A lone command's pause. It exceeds the default `--timeout`.
+const PAUSE: Duration = Duration::from_secs(15);
 const UNLOCKED_WITHIN: Duration = Duration::from_secs(240);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -174,11 +176,14 @@ impl<'a> Trial<'a> {
             }
             None => None,
         };
+        let is_undisturbed = plan.second.is_none() && plan.signal == Signal::CONT;
+        if is_undisturbed && first.progress == Progress::Stopped {
+            std::thread::sleep(PAUSE.saturating_sub(trial.times.0.elapsed()));
+        }
         trial.resume(&mut first, plan.signal)?;
         if let Some(second) = &mut second {
             trial.resume(second, Signal::CONT)?;
         }
-        let is_undisturbed = plan.second.is_none() && plan.signal == Signal::CONT;
         let has_succeeded = first.progress == Progress::Succeeded;
         trial.require(has_succeeded || !is_undisturbed, "a mere pause failed it")?;
         trial.times.1 = Instant::now();
@@ -265,7 +270,6 @@ impl<'a> Trial<'a> {
             std::thread::sleep(Duration::from_secs(2));
         }
         let found = self.observe()?;
-        println!("{}", self.story.join("\n  "));
         self.require(found == self.model.base, "the old contents are lost")?;
         if self.plan.has_schedule {
             world.json(&format!("schedule delete {v} --yes"));
@@ -286,7 +290,7 @@ impl<'a> Trial<'a> {
             ));
             let bytes = std::fs::read(world.cluster.scratch(&format!("{v}.raw"))).unwrap();
             let image = Image::of(&bytes).map(State::Holds);
-            println!("{v}: backup {id} has {image:?}");
+            self.story.push(format!("backup {id} has {image:?}"));
             let was_seen = image.is_some_and(|image| self.model.seen.contains(&image));
             self.require(was_seen, "a backup has contents that the volume never had")?;
         }
