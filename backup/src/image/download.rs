@@ -38,9 +38,7 @@ pub(super) async fn start(url: &str) -> Result<Download> {
         Failure::new(kind, format!("cannot download {}: {cause}", redact(url)))
     };
     let parsed = url::Url::parse(url).map_err(|error| failed(Kind::Usage, error.to_string()))?;
-    // The HTTP client needs a cryptography provider. One that is already installed will do.
-    #[expect(deprecated, reason = "all TLS uses ring (deny.toml)")]
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    ashlar_platform::unstable::install_crypto_provider();
     let client = Client::builder()
         .user_agent(concat!("ashlar/", env!("CARGO_PKG_VERSION")))
         .https_only(parsed.scheme() == "https")

@@ -31,9 +31,7 @@ pub(super) fn open(url: &Url) -> Result<Arc<dyn ObjectStore>> {
         return Err(wrong("the bucket name has invalid characters".into()));
     }
     let prefix = Path::from_url_path(url.path()).map_err(|e| wrong(e.to_string()))?;
-    // The HTTP client needs a cryptography provider. One that is already installed will do.
-    #[expect(deprecated, reason = "all TLS uses ring (deny.toml)")]
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    ashlar_platform::unstable::install_crypto_provider();
     let variables = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     let store = Bucket::new(configure(variables)?.with_bucket_name(bucket));

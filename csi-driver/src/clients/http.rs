@@ -12,9 +12,7 @@ use reqwest::{Certificate, Client, Response, Result};
 
 /// A client that believes these authorities, and no others.
 pub fn client(authorities: Vec<Certificate>, timeout: Duration) -> Result<Client> {
-    // TLS needs a provider of cryptography; one that is installed already is as good.
-    #[expect(deprecated, reason = "all TLS uses ring (deny.toml)")]
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    ashlar_platform::unstable::install_crypto_provider();
     Client::builder()
         .timeout(timeout)
         .no_proxy()

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use ashlar_proto::access::Role;
 use ashlar_proto::rpc::metadata::CertificateValidity;
 use rustls::client::Resumption;
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
 use rustls::server::NoServerSessionStorage;
 use rustls::server::danger::ClientCertVerifier;
@@ -202,8 +202,7 @@ impl fmt::Debug for Tls {
 
 impl Credentials {
     fn load(directory: &Path) -> Result<Self, LoadError> {
-        #[expect(deprecated, reason = "all TLS uses ring (deny.toml)")]
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(crate::unstable::crypto_provider());
         let files = Files::load(directory, &provider)?;
         Ok(Self {
             provider,

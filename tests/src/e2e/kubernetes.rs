@@ -110,9 +110,7 @@ impl Kubernetes {
         ] {
             fs::write(directory.join(file), text).expect("a file");
         }
-        // An error means that a provider is installed already.
-        #[expect(deprecated, reason = "all TLS uses ring (deny.toml)")]
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        ashlar_platform::unstable::install_crypto_provider();
         let ca = Certificate::from_der(own.cert.der()).expect("a certificate");
         let client = reqwest::Client::builder().no_proxy().timeout(LIMIT);
         let address = SocketAddr::from(([127, 0, 0, 1], free_port()));

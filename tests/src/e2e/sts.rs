@@ -37,8 +37,7 @@ impl StsMock {
         let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]);
         let identity = identity.expect("a certificate");
         let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
-        #[expect(deprecated, reason = "all TLS uses ring (deny.toml)")]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(ashlar_platform::unstable::crypto_provider());
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .expect("TLS versions")

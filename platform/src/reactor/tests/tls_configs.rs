@@ -29,8 +29,7 @@ fn make() -> (Arc<ServerConfig>, Arc<ClientConfig>) {
     let mut roots = RootCertStore::empty();
     roots.add(ca.der().clone()).unwrap();
     let roots = Arc::new(roots);
-    #[expect(deprecated, reason = "all TLS uses ring (deny.toml)")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(crate::unstable::crypto_provider());
     let verifier =
         WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
     let (chain, key) = issue();
