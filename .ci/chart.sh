@@ -34,8 +34,8 @@ render() {
 debian=${CARGO_TARGET_DIR:-target}/debian
 PATH=$(.ci/install-go-tools.sh --directory):$PATH:$debian/usr/bin
 command -v helm >/dev/null || skip "the chart: there is no helm"
-.ci/install-dev-tools.sh browser || skip "the chart: there is no Python with PyYAML"
-PATH=$(realpath "${CARGO_TARGET_DIR:-target}")/dev-tools/browser/bin:$PATH
+python=$(.ci/install-dev-tools.sh python) || skip "the chart: there is no Python with PyYAML"
+PATH=$python:$PATH
 
 # The rendered objects, against Kubernetes, Prometheus and the programs.
 rendering() {

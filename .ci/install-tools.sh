@@ -61,7 +61,7 @@ done
 # The kernel is no installed package, and needs some of them.
 finish() {
     [ "$packages" = "$all" ] || exit 0
-    "$(dirname "$0")/install-dev-tools.sh" browser
+    "$(dirname "$0")/install-dev-tools.sh" browser >/dev/null
     exec "$(dirname "$0")/install-kernel.sh"
 }
 [ -n "$missing" ] || finish

@@ -19,8 +19,8 @@ module() {
 }
 mkdir -p "$directory"
 rm -f "$directory"/*.json "$directory/made"
-.ci/install-dev-tools.sh browser
-"${CARGO_TARGET_DIR:-target}/dev-tools/browser/bin/python3" .ci/kubernetes_schemas.py "$directory" \
+python=$(.ci/install-dev-tools.sh python)
+"$python/python3" .ci/kubernetes_schemas.py "$directory" \
     "$(module $kubernetes)/api/openapi-spec/swagger.json" \
     "$(module $prometheus)/example/prometheus-operator-crd/monitoring.coreos.com_servicemonitors.yaml" \
     "$(module $prometheus)/example/prometheus-operator-crd/monitoring.coreos.com_prometheusrules.yaml" \

@@ -33,8 +33,7 @@ fail() {
     save() {
         buildah push --quiet "$1" "docker-archive:$tools/images/$3.tar:$2"
     }
-    .ci/install-dev-tools.sh browser
-    PATH=$target/dev-tools/browser/bin:$PATH
+    PATH=$(.ci/install-dev-tools.sh python):$PATH
     value() {
         python3 -c 'import sys, yaml
 value = yaml.safe_load(open(sys.argv[1]))

@@ -11,7 +11,7 @@ const RESULTS: &str = env!("CARGO_TARGET_TMPDIR");
 
 /// The Python of `.ci/install-dev-tools.sh browser`, if it and Chromium are installed.
 fn python() -> Option<PathBuf> {
-    let python = Path::new(RESULTS).with_file_name("dev-tools/browser/bin/python");
+    let python = Path::new(RESULTS).with_file_name("dev-tools/tests/bin/python");
     have(&["chromium", python.to_str().unwrap()]).then_some(python)
 }
 
