@@ -32,6 +32,8 @@ use crate::{BackupError, Result, activity};
 
 /// The stored size of a full pack, in segments.
 const PACK_SEGMENTS: usize = 16;
+/// The blocks of a full pack, however well they compress. A random read downloads its whole table.
+const PACK_BLOCKS: usize = 4096;
 /// Packs that a map keeps from its base. The blocks of the smallest others are uploaded again.
 const PACKS_MAX: usize = 4096;
 const BATCHES_IN_FLIGHT: usize = 4;
@@ -305,7 +307,7 @@ impl PageWriter<'_> {
                         pack.push(block);
                     }
                 }
-                if pack.object.bytes >= full_bytes || pack.object.blocks == BLOCKS_MAX {
+                if pack.object.bytes >= full_bytes || pack.object.blocks == PACK_BLOCKS {
                     uploads
                         .pack(std::mem::replace(&mut pack, new_pack()))
                         .await?;

@@ -172,10 +172,20 @@ impl Storage {
         limit: usize,
     ) -> Result<Bytes> {
         let options = GetOptions::new().with_range(Some(range.start as u64..range.end as u64));
-        if let Ok(answer) = self.store.get_opts(&Path::from(name), options).await {
+        let path = Path::from(name);
+        let mut answer = self.store.get_opts(&path, options.clone()).await;
+        if answer.is_err() {
+            let found = self.head(name).await?;
+            let found = found.ok_or_else(|| BackupError::Missing(name.to_owned()))?;
+            if found.size <= range.start as u64 {
+                return Ok(Bytes::new());
+            }
+            answer = self.store.get_opts(&path, options).await;
+        }
+        if let Ok(answer) = answer {
             return Self::body(name, answer, limit).await;
         }
-        // The store may ignore ranges, or the object may end before this one.
+        // The store responds and has the range, so it may not support ranges.
         let _whole = self.whole_reads.acquire().await;
         let whole = self.get(name, limit).await?;
         Ok(Bytes::copy_from_slice(

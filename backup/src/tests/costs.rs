@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::SeqCst;
 
-use super::store::{Objects, Reads};
+use super::store::{Objects, Quirk, Reads};
 use super::*;
+use crate::BackupError;
+use crate::block_reader::BlockReader;
 use crate::verify::{Share, record_damage, verify, verify_share};
 
 const BLOCK: u64 = 4096;
@@ -262,4 +264,43 @@ async fn a_restore_after_100_incrementals_takes_few_requests() {
     let per_byte = rig.reads.bytes.load(SeqCst) as f64 / SIZE as f64;
     println!("{per_gib} requests per GiB, {per_byte:.2} bytes per byte");
     assert!(per_gib <= 2000 && per_byte <= 2.5, "{per_gib}, {per_byte}");
+}
+
+#[tokio::test]
+async fn only_a_store_without_ranges_sends_a_whole_object_for_one() {
+    let (objects, object) = (Objects::new(), noise(1, 9000));
+    objects.put("a", object.clone()).await;
+    for (refusals, bytes) in [(0, 100), (1, 100), (usize::MAX, 9000)] {
+        let (storage, reads) = objects.watched_with(Quirk::RefusesRanges(refusals));
+        let part = storage.get_range("a", 100..200, 9000).await.unwrap();
+        assert_eq!(part, object[100..200]);
+        let beyond = storage.get_range("a", 9000..9100, 9100).await.unwrap();
+        assert!(beyond.is_empty());
+        let absent = storage.get_range("b", 0..100, 9000).await;
+        assert!(matches!(absent, Err(BackupError::Missing(_))));
+        assert_eq!(reads.bytes.load(SeqCst), bytes);
+    }
+}
+
+/// A read costs the table of each pack that it touches. So it grows with the other data that a
+/// backup stored beside it, but only until those packs are full.
+#[tokio::test]
+async fn a_read_costs_the_same_beside_ten_times_the_data_once_packs_are_full() {
+    const PACK: u64 = 16 << 20;
+    const READ: u32 = 8 * BLOCK as u32;
+    let mut downloads = Vec::new();
+    for size in [PACK / 10, PACK, 10 * PACK] {
+        let size = size.next_multiple_of(BLOCK);
+        // With such segments, as with data that compresses, only its number of blocks fills a pack.
+        let mut rig = Rig::new(size, BLOCK, 4 << 20).await;
+        let others = (u64::from(READ)..size).step_by(BLOCK as usize);
+        rig.back_up(others.chain([BLOCK])).await;
+        rig.reads.bytes.store(0, SeqCst);
+        let reader = BlockReader::new(&rig.repo, &rig.backups[1]).unwrap();
+        let expected = rig.volume.read(0, READ).await.unwrap();
+        assert!(reader.read(0, READ).await.unwrap() == expected);
+        downloads.push(rig.reads.bytes.load(SeqCst) >> 10);
+    }
+    assert!(downloads[0] * 3 < downloads[1], "{downloads:?} KiB");
+    assert!(downloads[2] <= downloads[1] + 2, "{downloads:?} KiB");
 }

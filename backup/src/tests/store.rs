@@ -37,6 +37,8 @@ pub enum Quirk {
     DiesAtAnyRequest,
     /// It stores packs with a wrong last byte.
     GarblesPacks,
+    /// It refuses this many ranged reads.
+    RefusesRanges(usize),
 }
 
 /// Reads that are under way.
@@ -46,6 +48,7 @@ pub struct Reads {
     most: AtomicUsize,
     pub bytes: AtomicUsize,
     pub lists: AtomicUsize,
+    ranges: AtomicUsize,
     /// Requests of any kind but listings.
     pub requests: AtomicUsize,
 }
@@ -130,8 +133,14 @@ impl Objects {
 
     /// Storage that works, and its reads.
     pub fn watched(&self) -> (Storage, Arc<Reads>) {
+        self.watched_with(Quirk::None)
+    }
+
+    /// Storage that has a quirk, and its reads.
+    pub fn watched_with(&self, quirk: Quirk) -> (Storage, Arc<Reads>) {
         let reads = Arc::<Reads>::default();
         let store = Mortal {
+            quirk,
             reads: reads.clone(),
             ..self.store()
         };
@@ -140,11 +149,7 @@ impl Objects {
 
     /// Storage that does not die, and has a quirk.
     pub fn odd(&self, quirk: Quirk) -> Storage {
-        let store = Mortal {
-            quirk,
-            ..self.store()
-        };
-        Storage::new(Arc::new(store), "memory://")
+        self.watched_with(quirk).0
     }
 
     pub async fn names(&self) -> Vec<String> {
@@ -273,15 +278,23 @@ impl ObjectStore for Mortal {
             });
         }
         self.reads.requests.fetch_add(1, Ordering::SeqCst);
+        if let (Quirk::RefusesRanges(count), Some(_)) = (self.quirk, &options.range)
+            && self.reads.ranges.fetch_add(1, Ordering::SeqCst) < count
+        {
+            return Err(object_store::Error::Generic {
+                store: "mortal",
+                source: "no range".into(),
+            });
+        }
+        let has_body = !options.head;
         let now = self.reads.now.fetch_add(1, Ordering::SeqCst) + 1;
         self.reads.most.fetch_max(now, Ordering::SeqCst);
         // Those that do not wait for this one begin.
         tokio::task::yield_now().await;
         let mut answer = self.inner.get_opts(location, options).await;
         self.reads.now.fetch_sub(1, Ordering::SeqCst);
-        let bytes = answer
-            .as_ref()
-            .map_or(0, |found| found.range.end - found.range.start);
+        let body = answer.as_ref().ok().filter(|_| has_body);
+        let bytes = body.map_or(0, |found| found.range.end - found.range.start);
         self.reads.bytes.fetch_add(bytes as usize, Ordering::SeqCst);
         if self.quirk == Quirk::OldLocks
             && self.is_others_lock(location)
