@@ -23,6 +23,7 @@ use tokio::sync::oneshot;
 
 use super::Stop;
 use super::overlay::Overlay;
+use super::watchdog::Watchdog;
 
 /// Asynchronous requests that the kernel sends at once, each of at most [`REQUEST_BYTES_MAX`].
 const REQUESTS_MAX: u16 = 16;
@@ -35,6 +36,7 @@ pub(super) struct Image {
     path: PathBuf,
     first_failure: Arc<OnceLock<String>>,
     _directory: TempDir,
+    _watchdog: Watchdog,
 }
 
 impl Image {
@@ -42,8 +44,9 @@ impl Image {
     pub fn mount(overlay: Overlay, stop: Stop) -> io::Result<(Self, oneshot::Receiver<()>)> {
         let device = File::options().read(true).write(true).open("/dev/fuse")?;
         let directory = tempfile::Builder::new().prefix("ashlar-mount-").tempdir()?;
-        let path = directory.path().join("backup");
+        let path = directory.path().canonicalize()?.join("backup");
         File::create(&path)?;
+        let watchdog = Watchdog::start(&path)?;
         let options = std::ffi::CString::new(format!(
             "fd={},rootmode=100600,user_id=0,group_id=0",
             device.as_raw_fd()
@@ -54,6 +57,7 @@ impl Image {
             path,
             first_failure: Arc::default(),
             _directory: directory,
+            _watchdog: watchdog,
         };
         let file = ImageFile {
             overlay: Arc::new(overlay),

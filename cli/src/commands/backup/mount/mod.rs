@@ -6,13 +6,14 @@
 //!
 //! Invariants:
 //! - Once a file system is mounted, each layer lives only as long as the one above uses it. So an
-//!   unmount releases all of them, also after this process was killed.
+//!   unmount releases all of them, also after this process was killed. Until then, a [`watchdog`] does.
 //! - Only file systems and LUKS get a device, so the host activates no LVM or RAID of a backup.
 
 mod image;
 mod luks;
 mod overlay;
 mod tools;
+mod watchdog;
 
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;

@@ -149,6 +149,25 @@ fn losses_open_files_and_failures_leave_nothing_behind() {
 }
 
 #[test]
+fn a_mount_that_is_killed_while_it_starts_leaves_nothing_behind() {
+    let Some(world) = world() else { return };
+    world.sh(
+        r#"mkfs.ext4 -q -b 4096 -d tree image 32M; mkdir bin
+           printf '#!/bin/sh\nshift 4; losetup -nO NAME,BACK-MAJ:MIN $1 >device; kill -9 $PPID' >bin/mount
+           chmod +x bin/mount"#,
+    );
+    world.back_up();
+    let mut mount = world.command("mount --latest v m");
+    let path = std::env::var("PATH").unwrap();
+    let path = format!("{}:{path}:/usr/sbin:/sbin", world.path("bin").display());
+    assert_eq!(mount.env("PATH", path).status().unwrap().code(), None);
+    wait_until("the image's removal", LIMIT, || {
+        (!world.sh("ls").contains("ashlar-mount-")).then_some(())
+    });
+    world.assert_clean(&world.sh("grep /dev/loop device"));
+}
+
+#[test]
 fn an_encrypted_volume_opens_with_its_secret_or_a_key_file() {
     if !Kernel::selected().is_installed() || !have(&["cryptsetup", "mkfs.ext4", "modprobe"]) {
         return;
@@ -202,6 +221,9 @@ fn an_encrypted_volume_opens_with_its_secret_or_a_key_file() {
            refused 'pass --luks-secret' {plain}
            refused 'does not unlock' {wrapped} --luks-key-file passphrase
            refused 'wrapped by wrapping key' {wrapped} --luks-secret wrong
+           mkdir /tmp/bin; printf '#!/bin/sh\nkill -9 $PPID' >/tmp/bin/mount; chmod +x /tmp/bin/mount
+           PATH=/tmp/bin:$PATH ./ashlar backup mount {plain} --luks-key-file passphrase /tmp/m || test $? = 137
+           while grep ashlar /proc/mounts; do sleep 0.2; done; clean
            works {plain} --luks-key-file passphrase
            works {wrapped} --luks-secret secret"#
     );
