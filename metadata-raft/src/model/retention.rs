@@ -4,6 +4,7 @@
 //! - The ages of a schedule are stored only while it exists and has some.
 //! - The snapshots of a volume that is gone, or no longer selected, expire as if the schedule still
 //!   took others. So a deleted volume can be recovered for as long as a deleted file.
+//! - Those of a volume at its snapshot space limit age too, or nothing would ever free the space.
 //! - No command calls [`State::retention`], because it parses the cron expression.
 
 use std::collections::BTreeMap;
@@ -39,10 +40,14 @@ impl State {
     }
 
     /// The snapshots to delete at the end of a run, by the rule of that moment. The count of the
-    /// run's start must not meet the ages of its end.
-    pub(crate) fn outdated_after_run(&self, schedule: ScheduleId) -> Vec<SnapshotId> {
+    /// run's start must not meet the ages of its end. `at_limit`: the volumes that S13 has left out.
+    pub(crate) fn outdated_after_run(
+        &self,
+        schedule: ScheduleId,
+        at_limit: &[VolumeId],
+    ) -> Vec<SnapshotId> {
         let current = self.schedules().by_id(schedule).filter(|s| !s.paused);
-        current.map_or_else(Vec::new, |schedule| self.outdated_snapshots(schedule))
+        current.map_or_else(Vec::new, |schedule| self.outdated(schedule, at_limit))
     }
 
     /// The count for a backup worker that knows no ages. It must delete nothing that they keep.
@@ -54,16 +59,20 @@ impl State {
 
     /// The snapshots that a schedule's newest run is to delete, once it has taken its own.
     pub fn outdated_snapshots(&self, schedule: &Schedule) -> Vec<SnapshotId> {
+        self.outdated(schedule, &[])
+    }
+
+    fn outdated(&self, schedule: &Schedule, at_limit: &[VolumeId]) -> Vec<SnapshotId> {
         let mut taken = BTreeMap::<VolumeId, Vec<&Snapshot>>::new();
         for snapshot in self.snapshots.iter().filter(|s| schedule.took(s)) {
             taken.entry(snapshot.volume).or_default().push(snapshot);
         }
         let rule = self.retention(schedule);
-        let of_volume = |mut snapshots: Vec<&Snapshot>| {
+        let of_volume = |(volume, mut snapshots): (VolumeId, Vec<&Snapshot>)| {
             snapshots.sort_by_key(|s| s.number);
-            self.outdated_of_volume(schedule, rule, &snapshots)
+            self.outdated_of_volume(schedule, rule, &snapshots, at_limit.contains(&volume))
         };
-        taken.into_values().flat_map(of_volume).collect()
+        taken.into_iter().flat_map(of_volume).collect()
     }
 
     fn outdated_of_volume(
@@ -71,17 +80,21 @@ impl State {
         schedule: &Schedule,
         mut rule: Rule,
         snapshots: &[&Snapshot],
+        is_at_limit: bool,
     ) -> Vec<SnapshotId> {
         let Some(newest) = snapshots.last() else {
             return Vec::new();
         };
         let (volume, mut idle_ms) = (self.volume(newest.volume), 0);
-        if !volume.is_some_and(|v| schedule.target.selects(v)) {
+        let is_selected = volume.is_some_and(|v| schedule.target.selects(v));
+        if !is_selected {
             // One less at most: many runs may have failed, and deleted nothing of other volumes.
             let counted = &snapshots[snapshots.len().saturating_sub(rule.keep as usize)..];
             if (counted.first()).is_some_and(|s| schedule.runs_since(s) >= u64::from(rule.keep)) {
                 rule.keep = counted.len() as u32 - 1;
             }
+        }
+        if !is_selected || is_at_limit {
             // The clock and the number of runs must agree (K2).
             let now_unix_ms = schedule.last.as_ref().map_or(0, |run| run.began_unix_ms);
             let times = Times::parse(&schedule.cron)

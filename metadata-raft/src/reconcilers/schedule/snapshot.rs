@@ -3,7 +3,8 @@
 //! Invariants:
 //! - Snapshots are named after the due time, so a retried run creates no duplicates, even if it
 //!   selects other volumes.
-//! - Retention deletes only snapshots with the schedule's label, after the new ones exist.
+//! - Retention deletes only snapshots with the schedule's label, after the new ones exist or a
+//!   space limit has refused them.
 
 use std::time::{Duration, Instant};
 
@@ -62,21 +63,24 @@ async fn snapshots(
         freeze_wait_seconds: freeze::WAIT_MAX.as_secs() as u32,
     };
     let before = ended_before(&cx.consensus.state(), schedule, &request, due_unix_ms);
+    let mut at_limit = Vec::new();
     let outcome = match before {
-        None if !volumes.is_empty() => take(cx, request).await?.map_or(Ok(()), Err),
+        None if !volumes.is_empty() => take(cx, request, &mut at_limit).await?.map_or(Ok(()), Err),
         before => before.unwrap_or(Ok(())),
     };
-    retain(cx, schedule).await?;
+    retain(cx, schedule, &at_limit).await?;
     outcome
 }
 
 /// Pause while a file system is being synced.
 const SYNC_PAUSE: Duration = Duration::from_millis(100);
 
-/// Returns why some volumes were left out, if any were (J14).
+/// Returns why some volumes were left out, if any were (J14). Adds those over their snapshot space
+/// limit to `at_limit`.
 async fn take(
     cx: &Context,
     mut request: pb::CreateSnapshotsRequest,
+    at_limit: &mut Vec<VolumeId>,
 ) -> Result<Option<String>, String> {
     let mut synced_by = Instant::now() + freeze::WAIT_MAX + TRY_PAUSE;
     let (mut tries, mut left_out, began) = (1, None::<String>, Instant::now());
@@ -87,10 +91,15 @@ async fn take(
         };
         let silent = unresponsive::of(&status);
         let is_last_try = tries == TRIES || status.code() != Code::Aborted;
-        if is_last_try && (1..request.items.len()).contains(&silent.len()) {
+        let is_at_limit = status.code() == Code::ResourceExhausted && !silent.is_empty();
+        if is_at_limit || (is_last_try && (1..request.items.len()).contains(&silent.len())) {
+            at_limit.extend(silent.iter().filter(|_| is_at_limit));
             (request.items).retain(|item| silent.iter().all(|id| item.volume_id != id.0));
             let earlier = left_out.map(|why| why + "; ").unwrap_or_default();
             (tries, left_out) = (1, Some(earlier + status.message()));
+            if request.items.is_empty() {
+                return Ok(left_out);
+            }
             synced_by = Instant::now() + freeze::WAIT_MAX + TRY_PAUSE;
             continue;
         }
@@ -111,8 +120,8 @@ async fn take(
 }
 
 /// Deletes the schedule's expired snapshots.
-async fn retain(cx: &Context, schedule: &Schedule) -> Result<(), String> {
-    let outdated = cx.consensus.state().outdated_after_run(schedule.id);
+async fn retain(cx: &Context, schedule: &Schedule, at_limit: &[VolumeId]) -> Result<(), String> {
+    let outdated = (cx.consensus.state()).outdated_after_run(schedule.id, at_limit);
     for part in outdated.chunks(validate::BATCH_MAX) {
         let request = pb::DeleteSnapshotsRequest {
             request_id: RequestKey::generate().0.to_vec(),

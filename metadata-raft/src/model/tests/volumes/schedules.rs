@@ -142,7 +142,7 @@ fn a_run_deletes_by_the_rule_of_its_end() {
         let mut m = with_ages();
         assert_eq!(m.state.count_for_older_worker(id), u32::MAX);
         m.ok(change);
-        assert_eq!(m.state.outdated_after_run(id), []);
+        assert_eq!(m.state.outdated_after_run(id, &[]), []);
         assert_eq!(m.state.count_for_older_worker(id), count);
     }
 }
@@ -170,6 +170,20 @@ fn by_age_only_a_deleted_volume_loses_its_last_snapshot() {
         m.ok(gone);
         let left: Vec<_> = (6..=10).map(|n| left_after_run(&mut m, n)).collect();
         assert_eq!(left, [3, 2, 1, last, last]);
+    }
+}
+
+#[test]
+fn snapshots_age_at_the_space_limit_but_not_while_runs_fail_otherwise() {
+    for (at_limit, expected) in [(&[VOLUME][..], [3, 2, 1, 1, 1]), (&[], [4; 5])] {
+        let mut m = with_ages();
+        let left = [6, 7, 8, 9, 10].map(|day| {
+            m.ok(run(day * DAY_MS, Outcome::Running));
+            let outdated = m.state.outdated_after_run(schedule("nightly").id, at_limit);
+            m.ok(Operation::DeleteSnapshots(outdated));
+            m.state.snapshots().iter().filter(|s| s.is_shown()).count()
+        });
+        assert_eq!(left, expected);
     }
 }
 
