@@ -164,7 +164,7 @@ pub const SCHEDULE_FAILING: Metric = Metric::gauge(
     "ashlar_metadata_schedule_failing",
     Unit::Count,
     &["schedule"],
-    "1 if the schedule's last run failed or its latest due run was skipped, otherwise 0",
+    "1 if the schedule's last run failed or was skipped, or it cannot be created, otherwise 0",
 );
 pub(crate) const BACKUP_VERIFICATION_AGE: Metric = Metric::gauge(
     "ashlar_metadata_backup_verification_age_seconds",

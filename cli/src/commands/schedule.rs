@@ -12,7 +12,7 @@ use ashlar_proto::unstable::control::schedules_client::SchedulesClient;
 use ashlar_proto::unstable::control::{self, ListRetentionsRequest};
 use ashlar_proto::unstable::retention::{self, KeepFor};
 use clap::builder::NonEmptyStringValueParser;
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use metadata_raft::dashboard::view::outcome_name;
 use serde::Serialize;
 
@@ -56,6 +56,7 @@ pub enum ScheduleCommand {
 
 /// Of `schedule create`.
 #[derive(Args, Debug)]
+#[command(group = ArgGroup::new("retention").args(["keep", "keep_for"]).multiple(true).required(true))]
 pub struct CreateArgs {
     /// Schedule name; snapshots are named NAME-DATE-TIME
     name: String,
@@ -70,11 +71,7 @@ pub struct CreateArgs {
     #[arg(long = "labels", visible_alias = "label", value_parser = Labels::parse)]
     labels: Vec<Labels>,
     /// Keep this many of the newest snapshots or backups per volume, whatever their age
-    #[arg(
-        long,
-        value_parser = clap::value_parser!(u32).range(1..),
-        required_unless_present = "keep_for"
-    )]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
     /// Keep the first snapshot or backup of each period for a time, such as hourly=2d,daily=30d.
     /// The periods are hourly, daily, weekly, monthly and yearly, in UTC

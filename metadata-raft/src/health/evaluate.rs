@@ -54,8 +54,8 @@ pub struct Facts<'a> {
     pub members: &'a [pb::Member],
     /// Time since each other member responded. `None`: never to this leader.
     pub member_silence: &'a BTreeMap<u64, Option<Duration>>,
-    /// The conditions from the members' own evidence, with their subjects.
-    pub member_findings: &'a [(&'static Rule, Subject)],
+    /// The conditions that the members and the reconcilers have found, with their subjects.
+    pub other_findings: &'a [(&'static Rule, Subject)],
     /// Whether a quorum has responded lately.
     pub in_touch: bool,
     /// The result of the last round of replica moves.
@@ -263,7 +263,7 @@ fn judge_members(found: &mut Found<'_>, facts: &Facts<'_>) {
         found.add(&rules::MEMBER_DOWN, is_down, name);
         is_any_down |= is_down;
     }
-    for (rule, subject) in facts.member_findings {
+    for (rule, subject) in facts.other_findings {
         found.add(rule, true, || subject.clone());
     }
     // A leader is also out of touch for a moment after its election.

@@ -49,7 +49,7 @@ pub fn conditions(view: &View<'_>) -> Vec<Alert> {
         board: &IoStats::default(),
         members: &[],
         member_silence: &BTreeMap::new(),
-        member_findings: &[],
+        other_findings: &[],
         in_touch: true,
         repairs: &pb::Repairs::default(),
         now_unix_ms: 0,
@@ -115,7 +115,14 @@ pub(crate) fn members_down(cx: &Context) -> Vec<u64> {
 fn with_conditions<T>(cx: &Context, f: impl FnOnce(&View<'_>, Vec<Condition>) -> T) -> T {
     let members = cx.consensus.cluster().members;
     let silence = cx.consensus.member_silence();
-    let findings = members::findings(&cx.consensus);
+    let mut findings = members::findings(&cx.consensus);
+    for (name, why) in cx.leader.refused_schedules().iter() {
+        let subject = status::Subject::from(name.clone());
+        findings.push((
+            &rules::SCHEDULE,
+            subject.note(format_args!("not created: {why}")),
+        ));
+    }
     let in_touch = cx.consensus.role().in_touch;
     let repairs = cx.leader.relocations.last();
     cx.with_view(|_, view| {
@@ -125,7 +132,7 @@ fn with_conditions<T>(cx: &Context, f: impl FnOnce(&View<'_>, Vec<Condition>) ->
             board: &board,
             members: &members,
             member_silence: &silence,
-            member_findings: &findings,
+            other_findings: &findings,
             in_touch,
             repairs: &repairs,
             now_unix_ms: crate::clock::unix_ms(),

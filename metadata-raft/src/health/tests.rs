@@ -197,7 +197,7 @@ impl World {
             board: &IoStats::default(),
             members: &members,
             member_silence: &self.member_silence,
-            member_findings: &[],
+            other_findings: &[],
             in_touch: self.in_touch,
             repairs: &self.repairs,
             now_unix_ms: 0,

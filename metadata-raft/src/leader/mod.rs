@@ -23,6 +23,7 @@ pub(crate) mod scrubs;
 pub(crate) mod sharers;
 pub(crate) mod ticket_issuer;
 
+use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
@@ -64,6 +65,7 @@ pub(crate) struct LeaderState {
     pub mirror_reports: MirrorReports,
     /// The last listing of the default repository, and when it arrived.
     pub backup_list: Mutex<Option<(Instant, BackupRunResult)>>,
+    refused_schedules: Mutex<BTreeMap<String, String>>,
     pub hints: Hints,
 }
 
@@ -87,6 +89,11 @@ impl LeaderState {
         self.backup_runs
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The class schedules that could not be created, by name, with the reasons.
+    pub fn refused_schedules(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
+        (self.refused_schedules.lock()).unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn is_disk_alive(&self, state: &State, disk: DiskId) -> bool {

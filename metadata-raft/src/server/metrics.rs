@@ -75,6 +75,9 @@ pub(crate) fn collect(cx: &Context, scrape: &Scrape) {
     if leads {
         collect_health(cx, scrape);
         cx.with_view(|state, view| collect_cluster(scrape, state, view));
+        for name in cx.leader.refused_schedules().keys() {
+            scrape.set(&metrics::SCHEDULE_FAILING, &[name], true);
+        }
         let repairs = cx.leader.relocations.last();
         let put = |label: &str, n: u32| scrape.set(&metrics::REPLICAS_TO_MOVE, &[label], n);
         put("waiting", repairs.waiting);

@@ -22,7 +22,6 @@ const PERIOD: Duration = Duration::from_secs(5);
 /// Runs for the life of the member.
 pub(crate) async fn run(cx: Arc<Context>) {
     let mut role = cx.consensus.watch_role();
-    let mut last_refusal = String::new();
     while leads(&mut role).await {
         let (missing, unused) = plan(&cx.consensus.state());
         // After a failure, the next round retries.
@@ -33,16 +32,18 @@ pub(crate) async fn run(cx: Arc<Context>) {
             };
             let _ = delete_schedule(&cx, request).await;
         }
-        let mut refusal = String::new();
+        let mut refused = BTreeMap::new();
         for (request, keep_for) in missing {
+            let name = request.name.clone();
             if let Err(Fault::Status(status)) = create(&cx, request, keep_for).await {
-                status.message().clone_into(&mut refusal);
+                let why = status.message().to_owned();
+                if cx.leader.refused_schedules().get(&name) != Some(&why) {
+                    tracing::error!("cannot create schedule {name} of a class: {why}");
+                }
+                refused.insert(name, why);
             }
         }
-        if !refusal.is_empty() && refusal != last_refusal {
-            tracing::error!("cannot create the schedule of a StorageClass: {refusal}");
-        }
-        last_refusal = refusal;
+        *cx.leader.refused_schedules() = refused;
         tokio::select! {
             () = tokio::time::sleep(PERIOD) => {}
             _ = role.changed() => {}
