@@ -117,6 +117,13 @@ def check_stale_forms(user: User) -> None:
     ashlar("volume", "set", "db", "--write-iops=900")
     refuse(user, "write-iops changed from 500 to 900")
 
+    ashlar("snapshot", "create", "db", "--name=twice")
+    user.open("Delete twice", {}, "snapshot delete")
+    ashlar("snapshot", "delete", "twice", "--yes")
+    ashlar("snapshot", "create", "db", "--name=twice")
+    refuse(user, "does not exist", confirm="twice")
+    ashlar("snapshot", "delete", "twice", "--yes")
+
     user.open("Delete db", {}, "volume delete")
     expect(page.locator("#plan .danger")).to_contain_text("to the trash")
     ashlar("pool", "update", "default", "--trash-retention=0")

@@ -43,6 +43,7 @@ pub(super) struct Snapshot {
     pub name: String,
     pub volume: String,
     pub group: Option<String>,
+    state: String,
     #[serde(default)]
     pub clones: u64,
     /// An older leader omits them.
@@ -126,9 +127,11 @@ fn missing(kind: &str, text: &str) -> Status {
     ))
 }
 
+/// A deleted snapshot stays listed until its replicas have dropped it, and its name is free.
 fn find_snapshot(all: &[Snapshot], text: &str) -> Option<Snapshot> {
-    let by_id = all.iter().find(|snapshot| snapshot.id == text);
-    let by_name = || all.iter().find(|snapshot| snapshot.name == text);
+    let existing = || all.iter().filter(|snapshot| snapshot.state != "deleting");
+    let by_id = existing().find(|snapshot| snapshot.id == text);
+    let by_name = || existing().find(|snapshot| snapshot.name == text);
     by_id.or_else(by_name).cloned()
 }
 
