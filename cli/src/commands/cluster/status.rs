@@ -73,7 +73,11 @@ struct StatusView {
     /// Disks that are fuller than 85 %.
     disks_nearly_full: usize,
     capacity_bytes: u64,
+    /// The part of `capacity_bytes` that is on offline disks.
+    offline_capacity_bytes: u64,
     used_bytes: u64,
+    /// False if a disk with replicas is offline, and has not reported its usage to this leader.
+    used_complete: bool,
     provisioned_bytes: u64,
     volumes: usize,
     volumes_attached: usize,
@@ -117,12 +121,17 @@ async fn longest_silent(report: &HealthReport, context: &mut Context) -> Vec<u64
 
 async fn show_from_leader(context: &mut Context) -> Result<()> {
     let cluster = context.metadata.cluster().await?;
+    // These two wait for a new leader's first heartbeats, which the lists need too.
+    let volumes = context.metadata.judged_volumes().await?;
+    let health = match context.metadata.view::<Health>("health", &[]).await {
+        Err(error) if error.kind == Kind::Unavailable => return Err(error),
+        health => health,
+    };
     let nodes = context.metadata.nodes().await?;
     let disks = context.metadata.disks().await?;
-    let volumes = context.metadata.judged_volumes().await?;
     let mut view = build(cluster, &nodes, &disks, &volumes);
     let mut down = Vec::new();
-    match context.metadata.view::<Health>("health", &[]).await {
+    match health {
         Ok(Health {
             report,
             members_down,
@@ -135,7 +144,6 @@ async fn show_from_leader(context: &mut Context) -> Result<()> {
             view.conditions = report.alerts;
             view.health_complete = true;
         }
-        Err(error) if error.kind == Kind::Unavailable => return Err(error),
         // The leader runs an older release, or the caller is not an administrator.
         Err(error) => tracing::debug!(%error, "the leader does not report health"),
     }
@@ -180,15 +188,7 @@ async fn show_from_leader(context: &mut Context) -> Result<()> {
                 ),
             },
         ),
-        (
-            "Space",
-            format!(
-                "{} used of {}, {} provisioned",
-                size::format(view.used_bytes),
-                size::format(view.capacity_bytes),
-                size::format(view.provisioned_bytes)
-            ),
-        ),
+        ("Space", space_text(&view)),
         (
             "Volumes",
             format!(
@@ -265,6 +265,20 @@ fn health_text(view: &StatusView) -> String {
     format!("{}{note}", view.health.name())
 }
 
+fn space_text(view: &StatusView) -> String {
+    let offline = match view.offline_capacity_bytes {
+        0 => String::new(),
+        bytes => format!(" ({} offline)", size::format(bytes)),
+    };
+    format!(
+        "{}{} used of {}{offline}, {} provisioned",
+        if view.used_complete { "" } else { "at least " },
+        size::format(view.used_bytes),
+        size::format(view.capacity_bytes),
+        size::format(view.provisioned_bytes)
+    )
+}
+
 /// What is wrong, with which objects, and the next step.
 pub(super) fn condition_lines(condition: &Alert) -> Vec<String> {
     let level = match condition.impact {
@@ -334,6 +348,7 @@ fn build(
         !node.admin_address.is_empty() && (node.alive || has_disks)
     };
     let serving = || nodes.iter().filter(serves);
+    let offline = || disks.iter().filter(|d| !d.alive);
     let mut view = StatusView {
         cluster_id: output::id_text(&cluster.cluster_id),
         health: ClusterHealth::Ok,
@@ -368,7 +383,9 @@ fn build(
             .filter(|d| crate::commands::disk::is_nearly_full(d.used_bytes, d.capacity_bytes))
             .count(),
         capacity_bytes: disks.iter().map(|d| d.capacity_bytes).sum(),
+        offline_capacity_bytes: offline().map(|d| d.capacity_bytes).sum(),
         used_bytes: disks.iter().map(|d| d.used_bytes).sum(),
+        used_complete: offline().all(|d| d.used_bytes > 0 || d.replica_count == 0),
         provisioned_bytes: disks.iter().map(|d| d.provisioned_bytes).sum(),
         volumes: volumes.len(),
         volumes_attached: volumes.iter().filter(|v| primary(v).is_some()).count(),
