@@ -6,6 +6,7 @@ use ashlar_platform::os::random::request_id;
 use ashlar_proto::ids::{SnapshotId, VolumeId};
 use ashlar_proto::labels::UNDO;
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::lock::UNDO_OF_OWNER;
 use nbd_client::revert::Revert;
 use nbd_client::unstable::revert_locked;
 use uuid::Uuid;
@@ -47,7 +48,7 @@ pub(super) async fn take(
         items: vec![pb::CreateSnapshotItem {
             name: format!("undo-{}", Uuid::now_v7()),
             volume_id: volume.volume_id.clone(),
-            labels: [(UNDO.to_owned(), "true".to_owned())].into(),
+            labels: [(UNDO.to_owned(), UNDO_OF_OWNER.to_owned())].into(),
         }],
         ..Default::default()
     };

@@ -10,7 +10,8 @@ use super::{Action, ChangeReplicas, Mutation, Operation, Outcome, State};
 /// An action's name, and the words before `of VOLUME on DISK`.
 type ReplicaAction = (&'static str, &'static str);
 
-const REBUILD_STARTED: ReplicaAction = ("RebuildStarted", "started rebuilding the replica");
+/// The leader may not know yet that the replica's node has died.
+const REBUILD_STARTED: ReplicaAction = ("RebuildStarted", "ordered a rebuild of the replica");
 
 /// Describes a command that is about to be applied to `state`. Most commands need no entry.
 pub(crate) fn describe(state: &State, mutation: &Mutation, unix_ms: u64) -> Vec<Observation> {

@@ -15,3 +15,6 @@ pub const ROLL_BACK_AFTER: Duration = Duration::from_secs(60);
 
 /// On an imported volume. Its value is unique, so that no import continues in the volume of another.
 pub const IMPORT_LABEL: &str = "ashlar.io/import";
+/// The value of [`crate::labels::UNDO`] from a client that knows O2. An older one writes `true`, and
+/// deletes the snapshot itself also after a success.
+pub const UNDO_OF_OWNER: &str = "owner";

@@ -124,7 +124,11 @@ impl<'a> AuditRecord<'a> {
         };
         let seen = Observation::new(kind, method, object.clone(), self.about.clone(), unix_ms());
         let mut seen = seen.detailed(&why).saying(&sentence);
-        seen.topic.set_fingerprint(self.phrase.fingerprint());
+        let mut fingerprint = self.phrase.fingerprint();
+        if code == Code::Ok && self.phrase.succeeds_once() {
+            fingerprint = crc32c::crc32c_append(fingerprint, request_id.as_bytes());
+        }
+        seen.topic.set_fingerprint(fingerprint);
         seen.topic.set_caller(role, name, user);
         seen.topic.outcome = outcome.to_owned();
         seen.address = address;

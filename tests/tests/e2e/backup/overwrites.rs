@@ -349,6 +349,9 @@ fn an_overwrite_that_cannot_finish_changes_nothing() {
     let world = World::start();
     world.fill_disk();
     run_all(&world, without_space);
+    let events = world.cluster.ok(&["events", "--volume", "v"]);
+    let aborted = "aborted a revert or restore of v that had changed nothing";
+    assert!(events.contains(aborted), "{events}");
     world.corrupt_sources();
     run_all(&world, with_a_corrupt_source);
 }

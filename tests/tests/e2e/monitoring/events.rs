@@ -225,6 +225,15 @@ fn each_request_is_a_sentence_with_its_values_and_only_equal_ones_fold() {
     let expected = [r#"1 "resumed schedule n""#, r#"2 "paused schedule n""#];
     assert_eq!(Vec::from_iter(pauses), expected);
 
+    assert!(!table.contains("aborted"), "{table}");
+    for line in ["pool create q", "pool delete q --yes"].repeat(2) {
+        cluster.ok(&Vec::from_iter(line.split(' ')));
+    }
+    let events = cluster.json(&["events", "--kind", "request"]);
+    let namesakes = events.as_array().unwrap().iter();
+    let namesakes = namesakes.filter(|event| event["object"] == "pool q");
+    assert_eq!(Vec::from_iter(namesakes.map(|e| &e["count"])), [1; 4]);
+
     let missing = cluster.ashlar(&["volume", "explain", "none"]);
     assert_eq!(missing.status.code(), Some(3), "not an older leader");
 
@@ -306,9 +315,16 @@ fn space_is_divided_between_volumes_and_snapshots_while_their_disks_respond() {
     assert!(export.stop().success());
 
     // The request waits through the election, so it is among the new leader's first.
-    cluster.ok(&["dev", "kill", &format!("metadata-{}", cluster.leader())]);
+    let killed = format!("metadata-{}", cluster.leader());
+    cluster.ok(&["dev", "kill", &killed]);
     let space = cluster.json(&["--timeout", "90", "cluster", "space"]);
     assert_eq!(space["volume_bytes"], 11 << 20, "{space}");
+
+    cluster.ok(&["dev", "start", &killed]);
+    cluster.ok(&["dev", "kill", &format!("metadata-{}", cluster.leader())]);
+    let status = cluster.json(&["--timeout", "90", "status"]);
+    assert!(status["used_bytes"].as_u64() >= Some(11 << 20), "{status}");
+    assert_eq!(status["offline_capacity_bytes"], 0);
 
     assert_eq!(space["offline_free_bytes"], 0);
     cluster.ok(&["volume", "create", "copy", "--from-snapshot", "s"]);
@@ -320,4 +336,6 @@ fn space_is_divided_between_volumes_and_snapshots_while_their_disks_respond() {
         assert_eq!(space["largest"][0]["clones"][0], "copy");
         (space["offline_free_bytes"] != 0).then_some(())
     });
+    let status = cluster.json(&["status"]);
+    assert_eq!(status["offline_capacity_bytes"], status["capacity_bytes"]);
 }

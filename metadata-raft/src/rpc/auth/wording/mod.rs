@@ -42,6 +42,7 @@ const REMOVE: Verb = ("remove", "removed");
 const REQUEST: Verb = ("request", "requested");
 const SET: Verb = ("set", "set");
 const START: Verb = ("start", "started");
+const TAKE: Verb = ("take", "took");
 
 /// What a request asks for, before its outcome is known.
 #[derive(Clone, Debug)]
@@ -91,6 +92,11 @@ impl Phrase {
             }
             _ => format!("could not {infinitive} {rest}"),
         }
+    }
+
+    /// Whether a second success must be about another object, although its name is the same.
+    pub fn succeeds_once(&self) -> bool {
+        [CREATE, DELETE, TAKE].contains(&self.verb)
     }
 
     pub fn fingerprint(&self) -> u32 {

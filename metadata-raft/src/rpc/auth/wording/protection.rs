@@ -3,21 +3,21 @@
 use std::collections::HashMap;
 
 use ashlar_platform::input::url;
+use ashlar_proto::ids::SnapshotId;
+use ashlar_proto::labels::UNDO;
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::unstable::control::{self, AcquireLockRequest, DiscardLockedRequest, LockMode};
+use ashlar_proto::unstable::lock::UNDO_OF_OWNER;
 
 use super::{
-    CREATE, Changes, DELETE, Names, Phrase, REQUEST, START, labels, list, name, period, phrases,
-    rate, sorted,
+    CREATE, Changes, DELETE, Names, Phrase, REQUEST, START, TAKE, labels, list, name, period,
+    phrases, rate, sorted,
 };
-use crate::model::Target;
+use crate::model::{Feature, Target};
 
 phrases! {
     pb::CreateSnapshotsRequest: |r, names| create_snapshots(r, names);
-    pb::DeleteSnapshotsRequest: |r, names| {
-        let one = |id: &Vec<u8>| names.snapshot_of_volume(id).unwrap_or_else(|| names.snapshot(id));
-        Phrase::new(DELETE, list(r.snapshot_ids.iter().map(one)))
-    };
+    pb::DeleteSnapshotsRequest: |r, names| delete_snapshots(&r.snapshot_ids, names);
     pb::BeginRevertRequest: |r, names| {
         Phrase::new(START, overwriting(&r.volume_id, &r.snapshot_id, names))
     };
@@ -68,16 +68,47 @@ fn create_snapshots(request: &pb::CreateSnapshotsRequest, names: Names<'_>) -> P
     let (items, group) = (&request.items, &request.group_name);
     let one = |item: &pb::CreateSnapshotItem| {
         let volume = names.volume(&item.volume_id);
-        format!("snapshot {} of {volume}", name(&item.name))
+        match item.labels.contains_key(UNDO) {
+            true => format!("an undo snapshot of {volume} for a revert or restore"),
+            false => format!("snapshot {} of {volume}", name(&item.name)),
+        }
     };
     let exists = |item: &pb::CreateSnapshotItem| names.0.snapshots().by_name(&item.name).is_some();
     let verb = match !request.must_be_new && items.iter().all(exists) {
         true => ("take", "found the existing"),
-        false => ("take", "took"),
+        false => TAKE,
     };
     Phrase::new(verb, list(items.iter().map(one)))
         .and_if(!group.is_empty(), format_args!(" as group {}", name(group)))
         .omitting(Vec::from_iter(items.iter().map(|i| sorted(&i.labels))))
+}
+
+fn delete_snapshots(ids: &[Vec<u8>], names: Names<'_>) -> Phrase {
+    let state = names.0;
+    let existing = |id: &Vec<u8>| {
+        let snapshot = state.snapshots().get(SnapshotId::from_slice(id)?)?;
+        snapshot.is_shown().then_some(snapshot)
+    };
+    // The end of a lock deletes its undo snapshot (O2), so one that is left has had no lock.
+    if let [id] = ids
+        && let Some(undo) = existing(id)
+        && undo
+            .labels
+            .get(UNDO)
+            .is_some_and(|value| value == UNDO_OF_OWNER)
+        && state.supports(Feature::LockOwners)
+        && (state.volume(undo.volume)).is_some_and(|volume| volume.reverting.is_none())
+    {
+        let volume = names.volume(&undo.volume.0);
+        let what = format!("a revert or restore of {volume} that had changed nothing");
+        return Phrase::new(("abort", "aborted"), what);
+    }
+    let one = |id: &Vec<u8>| (names.snapshot_of_volume(id)).unwrap_or_else(|| names.snapshot(id));
+    let all = list(ids.iter().map(one));
+    match ids.iter().any(|id| existing(id).is_some()) {
+        true => Phrase::new(DELETE, all),
+        false => Phrase::new(REQUEST, format!("the deletion of {all}")),
+    }
 }
 
 /// A restore or import has no snapshot.
