@@ -3,16 +3,18 @@
 use std::time::Duration;
 
 use ashlar_proto::ids::ClusterId;
-use ashlar_proto::rpc::metadata::GetClusterRequest;
+use ashlar_proto::rpc::metadata::{Cluster, GetClusterRequest};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use tonic::Status;
+use tonic::{Response, Status};
 
 use super::{CallError, FailoverClient, RetryPolicy, call_bound};
 use crate::grpc::cluster_id::RESPONSE_HEADER;
 
 /// Time for a member's response.
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// A pause of this process fails all requests in flight, and could leave a stranger the only vote.
+const TRIES: u32 = 2;
 
 /// Binds the client to a cluster, if the members have one.
 ///
@@ -62,25 +64,18 @@ async fn poll(client: &FailoverClient) -> Vec<(usize, ClusterId)> {
     let distinct = (0..addresses.len()).filter(|m| !addresses[..*m].contains(&addresses[*m]));
     let (mut pending, had_id) = (FuturesUnordered::new(), binding.id().is_some());
     for member in distinct {
-        let mut stub = client.stub(client.channel(member));
-        pending.push(async move {
-            let response = tokio::time::timeout(TIMEOUT, stub.get_cluster(GetClusterRequest {}));
-            (member, response.await.ok().and_then(Result::ok))
-        });
+        pending.push(async move { (member, ask(client, member).await) });
     }
     let (mut members, mut votes, listed) = (Vec::new(), Vec::new(), pending.len());
     let mut largest = 0;
     while let Some((member, response)) = pending.next().await {
         // Behind a proxy that drops the header, no later response would have it either.
         let has_header = (response.iter()).any(|r| r.metadata().contains_key(RESPONSE_HEADER));
-        match response.map(tonic::Response::into_inner) {
-            None => client.drop_unmonitored_connection(member),
-            Some(cluster) => {
-                let id = ClusterId::from_slice(&cluster.cluster_id).unwrap_or_default();
-                members.push((member, id));
-                largest = largest.max(cluster.members.len());
-                votes.push((id, if has_header { cluster.feature_level } else { 0 }));
-            }
+        if let Some(cluster) = response.map(Response::into_inner) {
+            let id = ClusterId::from_slice(&cluster.cluster_id).unwrap_or_default();
+            members.push((member, id));
+            largest = largest.max(cluster.members.len());
+            votes.push((id, if has_header { cluster.feature_level } else { 0 }));
         }
         if binding.count(&votes, pending.is_empty()) {
             break;
@@ -103,4 +98,15 @@ async fn poll(client: &FailoverClient) -> Vec<(usize, ClusterId)> {
         client.prefer(*member);
     }
     members
+}
+
+async fn ask(client: &FailoverClient, member: usize) -> Option<Response<Cluster>> {
+    for _ in 0..TRIES {
+        let mut stub = client.stub(client.channel(member));
+        match tokio::time::timeout(TIMEOUT, stub.get_cluster(GetClusterRequest {})).await {
+            Ok(Ok(response)) => return Some(response),
+            _ => client.drop_unmonitored_connection(member),
+        }
+    }
+    None
 }

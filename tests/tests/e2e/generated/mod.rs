@@ -67,7 +67,15 @@ fn seeds(default: impl Iterator<Item = u64>) -> Vec<u64> {
 
 #[test]
 fn operations_deliver_the_requested_bytes_or_keep_the_old_ones() {
-    let seeds = seeds((0..Plan::SWEEP).rev().step_by(rounds(17, 1)));
+    // The first two calls ask which cluster the addresses lead to.
+    let in_the_vote = [0, 1].into_iter().filter_map(|call| {
+        (Plan::SWEEP..).find(|seed| {
+            let plan = Plan::of(*seed);
+            stops(&plan, Operation::Import, call..=call, Signal::CONT) && plan.second.is_none()
+        })
+    });
+    let sweep = (0..Plan::SWEEP).rev().step_by(rounds(17, 1));
+    let seeds = seeds(in_the_vote.chain(sweep));
     let batches = seeds.chunks(BATCH);
     let found: Vec<String> = batches.flat_map(|seeds| violations(None, seeds)).collect();
     assert!(found.is_empty(), "{}", found.join("\n\n"));

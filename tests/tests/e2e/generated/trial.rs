@@ -178,7 +178,7 @@ impl<'a> Trial<'a> {
         };
         let is_undisturbed = plan.second.is_none() && plan.signal == Signal::CONT;
         if is_undisturbed && first.progress == Progress::Stopped {
-            std::thread::sleep(PAUSE.saturating_sub(trial.times.0.elapsed()));
+            std::thread::sleep(PAUSE);
         }
         trial.resume(&mut first, plan.signal)?;
         if let Some(second) = &mut second {
