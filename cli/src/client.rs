@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use ashlar_platform::grpc::{self, CallError, ConnectOptions, FailoverClient, RetryPolicy};
 use ashlar_platform::identity::Tls;
-use ashlar_platform::unstable::call_any_service;
+use ashlar_platform::unstable::{call_any_service, outlast_pauses};
 use ashlar_proto::access::Role;
 use ashlar_proto::rpc::daemon::storage_daemon_client::StorageDaemonClient;
 use ashlar_proto::rpc::metadata as pb;
@@ -77,6 +77,7 @@ impl Metadata {
         };
         let client = FailoverClient::new(&endpoints, tls, options)
             .map_err(|error| CliError::usage(error.to_string()))?;
+        outlast_pauses(&client);
         let policy = RetryPolicy {
             attempt_timeout: TRY_TIMEOUT,
             attempt_timeout_min: Some(TRY_TIMEOUT_MIN),

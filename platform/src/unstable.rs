@@ -5,7 +5,7 @@ use rustls::crypto::CryptoProvider;
 #[cfg(feature = "grpc")]
 pub use crate::grpc::cluster_id::{ClusterBinding, ClusterCheckLayer, MemberOf};
 #[cfg(feature = "grpc")]
-pub use crate::grpc::metadata_client::call_any_service;
+pub use crate::grpc::metadata_client::{call_any_service, outlast_pauses};
 pub use crate::input::period::period;
 pub use crate::process_mutants::ProcessMutant;
 use crate::reactor::{DiskIndex, Reactor};

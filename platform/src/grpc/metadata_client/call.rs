@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -101,11 +102,13 @@ pub(super) struct Call<'a> {
 impl<'a> Call<'a> {
     pub fn new(client: &'a FailoverClient, policy: &'a RetryPolicy, operation: &'a str) -> Self {
         let began = Instant::now();
+        let mut schedule = Schedule::new(*policy, client.addresses().len());
+        schedule.outlasts_pauses = client.0.outlasts_pauses.load(Ordering::Relaxed);
         Self {
             client,
             policy,
             operation,
-            schedule: Schedule::new(*policy, client.addresses().len()),
+            schedule,
             began,
             timer: Box::pin(sleep_until(began)),
             last_failure: None,

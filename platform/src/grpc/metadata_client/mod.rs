@@ -20,7 +20,7 @@ mod tests;
 mod vote;
 
 use std::future::poll_fn;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use ashlar_proto::access::Role;
@@ -52,6 +52,7 @@ struct Shared {
     /// In the order of `addresses`.
     members: Vec<Member>,
     preferred: AtomicUsize,
+    outlasts_pauses: AtomicBool,
     binding: Arc<ClusterBinding>,
     /// Runs the connections that have keepalive.
     runtime: Option<Handle>,
@@ -132,6 +133,7 @@ impl FailoverClient {
             addresses: addresses.to_vec(),
             members,
             preferred: AtomicUsize::new(0),
+            outlasts_pauses: AtomicBool::new(false),
             binding: ClusterBinding::of(addresses),
             runtime: options.keepalive.map(|_| Handle::current()),
             is_simulated: false,
@@ -155,6 +157,7 @@ impl FailoverClient {
             addresses: vec![ADDRESS.to_owned()],
             members: vec![Member { endpoint, channel }],
             preferred: AtomicUsize::new(0),
+            outlasts_pauses: AtomicBool::new(false),
             binding: ClusterBinding::of(&[]),
             runtime: None,
             is_simulated: true,
@@ -257,6 +260,12 @@ impl FailoverClient {
     fn stub(&self, channel: Channel) -> Stub {
         Stub::new(channel).max_decoding_message_size(self.0.options.response_bytes_max)
     }
+}
+
+/// Keeps a pause of this process out of the deadlines of a client's calls. This is for a user's
+/// command. A controller's request may be outdated after a pause, and should fail.
+pub fn outlast_pauses(client: &FailoverClient) {
+    client.0.outlasts_pauses.store(true, Ordering::Relaxed);
 }
 
 /// Like [`FailoverClient::call`], for any service of the members: `send` gets a member's channel.

@@ -65,7 +65,7 @@ impl RetryPolicy {
 pub enum RetryLimit {
     /// After one attempt per member.
     OneRound,
-    /// At the first failed attempt once this much time has passed, without pauses of the caller.
+    /// At the first failed attempt once this much time has passed.
     Deadline(Duration),
     /// Never. The caller cancels by dropping the future.
     Unlimited,

@@ -5,7 +5,7 @@
 //! Invariants:
 //! - A member has at most one attempt in flight.
 //! - A round ends only when all its attempts have failed, so a slow member can still respond.
-//! - Time in which the caller did not run counts against neither an attempt nor the deadline.
+//! - With `outlasts_pauses`, the time by which the driver is late does not count for the deadline.
 
 use std::time::Duration;
 
@@ -45,6 +45,7 @@ pub(super) struct Schedule {
     /// When the driver is due back at the latest. Like the times above, it excludes `paused`.
     due: Duration,
     paused: Duration,
+    pub outlasts_pauses: bool,
 }
 
 struct Attempt {
@@ -67,6 +68,7 @@ impl Schedule {
             past_deadline: false,
             due: Duration::ZERO,
             paused: Duration::ZERO,
+            outlasts_pauses: false,
         }
     }
 
@@ -105,7 +107,7 @@ impl Schedule {
     /// Discounts only the lateness, so a caller that is always late still reaches its deadline.
     fn without_pauses(&mut self, now: Duration) -> Duration {
         let late = now.saturating_sub(self.paused + self.due);
-        if late >= PAUSE_MIN {
+        if self.outlasts_pauses && late >= PAUSE_MIN {
             self.paused += late;
         }
         let now = now.saturating_sub(self.paused);
@@ -201,9 +203,10 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_of_the_caller_does_not_use_up_the_deadline() {
-        for is_reset in [false, true] {
+    fn a_pause_uses_up_the_deadline_unless_the_caller_outlasts_it() {
+        for (is_reset, outlasts) in [(false, true), (true, true), (false, false)] {
             let mut schedule = Schedule::new(RetryPolicy::with_deadline(ms(10_000)), 3);
+            schedule.outlasts_pauses = outlasts;
             assert_eq!(schedule.next(ms(0), 0), Step::Start(0));
             assert_eq!(schedule.next(ms(0), 0), Step::Wait(ms(3000)));
             if !is_reset {
@@ -214,14 +217,18 @@ mod tests {
                 );
             }
             schedule.failed(ms(60_000), 0);
-            assert_eq!(schedule.next(ms(60_000), 1), Step::Start(1));
-            assert_eq!(schedule.next(ms(60_000), 1), Step::Wait(ms(63_000)));
+            let expected = match outlasts {
+                true => [Step::Start(1), Step::Wait(ms(63_000))],
+                false => [Step::Stop; 2],
+            };
+            assert_eq!([(); 2].map(|()| schedule.next(ms(60_000), 1)), expected);
         }
     }
 
     #[test]
     fn a_caller_that_is_always_late_still_stops() {
         let mut schedule = Schedule::new(RetryPolicy::with_deadline(ms(10_000)), 3);
+        schedule.outlasts_pauses = true;
         let (mut now, mut starts) = (Duration::ZERO, 0);
         while starts < 99 {
             match schedule.next(now, starts % 3) {
