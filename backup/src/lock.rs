@@ -5,7 +5,7 @@
 //! - The lock is renewed until this value is dropped. Dropping it does not unlock the volume.
 //! - Below feature level 9 the same calls send the released requests, and the lock has no owner.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ashlar_platform::os::random::request_id;
 use ashlar_proto::ids::{ClientId, SnapshotId, VolumeId};
@@ -201,7 +201,8 @@ impl<'a> Lock<'a> {
     }
 
     async fn send(&mut self, request: AcquireLockRequest) -> Result<()> {
-        let (operation, began) = ("lock it", Instant::now());
+        // Counted in pauses, so that a stop of this process does not use it up.
+        let (operation, mut waited) = ("lock it", Duration::ZERO);
         let response = loop {
             let sent = self.cluster.call_any_service(operation, |channel| {
                 let request = request.clone();
@@ -209,10 +210,11 @@ impl<'a> Lock<'a> {
             });
             match sent.await {
                 Err(ashlar_platform::grpc::CallError::Rejected(status))
-                    if status.code() == Code::Aborted && began.elapsed() < TAKE_OVER_TIMEOUT => {}
+                    if status.code() == Code::Aborted && waited < TAKE_OVER_TIMEOUT => {}
                 result => break result.map_err(|error| call_failure(operation, &error))?,
             }
             tokio::time::sleep(RETRY_PAUSE).await;
+            waited += RETRY_PAUSE;
         };
         let volume = pb::Volume::decode(response.volume.as_slice());
         self.volume = volume.map_err(|error| Failure::new(Kind::Other, error.to_string()))?;

@@ -2,6 +2,8 @@
 //!
 //! Usage comes from heartbeats, and nothing is reserved. A rollback covers an outdated estimate.
 
+use std::time::Duration;
+
 use ashlar_platform::input::size;
 use ashlar_proto::ids::CHUNK_SIZE;
 use ashlar_proto::rpc::metadata as pb;
@@ -19,6 +21,9 @@ const RESERVE_PERCENT: u64 = 5;
 const PACKED_BELOW: u32 = 8;
 /// The packed bytes to count on. A disk allows at least 4 GiB for all its replicas.
 const PACKED_BYTES_MAX: u64 = 1 << 30;
+/// A busy node may miss a few heartbeats.
+const ONLINE_CHECKS: u32 = 6;
+const ONLINE_PAUSE: Duration = Duration::from_secs(1);
 
 async fn online_disks(cluster: &Cluster) -> Result<Vec<pb::Disk>> {
     let request = pb::ListDisksRequest::default();
@@ -32,11 +37,17 @@ async fn online_disks(cluster: &Cluster) -> Result<Vec<pb::Disk>> {
 
 /// Fails if writes would wait for offline replicas.
 pub(super) async fn check_online(cluster: &Cluster, volume: &pb::Volume) -> Result<()> {
-    let (disks, needed) = (online_disks(cluster).await?, volume.min_replicas as usize);
-    let is_online = |replica: &&pb::Replica| disks.iter().any(|d| d.disk_id == replica.disk_id);
-    let mut groups = volume.groups.iter();
-    if groups.all(|group| group.replicas.iter().filter(is_online).count() >= needed) {
-        return Ok(());
+    let needed = volume.min_replicas as usize;
+    for check in 0..ONLINE_CHECKS {
+        if check > 0 {
+            tokio::time::sleep(ONLINE_PAUSE).await;
+        }
+        let disks = online_disks(cluster).await?;
+        let is_online = |replica: &&pb::Replica| disks.iter().any(|d| d.disk_id == replica.disk_id);
+        let mut groups = volume.groups.iter();
+        if groups.all(|group| group.replicas.iter().filter(is_online).count() >= needed) {
+            return Ok(());
+        }
     }
     let message = format!("fewer than {needed} of its replicas are online");
     Err(Failure::new(Kind::Unavailable, message).hint("see `ashlar volume explain`"))

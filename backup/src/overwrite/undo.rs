@@ -2,20 +2,27 @@
 //!
 //! Invariant: the newest one is not cleaned up while the volume is locked, or may be.
 
+use std::time::Duration;
+
+use ashlar_platform::grpc::CallError;
 use ashlar_platform::os::random::request_id;
 use ashlar_proto::ids::{SnapshotId, VolumeId};
 use ashlar_proto::labels::UNDO;
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::unstable::lock::UNDO_OF_OWNER;
+use ashlar_proto::unstable::unresponsive::{BUSY_WAIT, is_busy};
 use nbd_client::revert::Revert;
 use nbd_client::unstable::revert_locked;
 use uuid::Uuid;
 
 use crate::Cluster;
+use crate::cluster::call_failure;
 use crate::create::plan::listing_failure;
 use crate::create::snapshots::delete;
 use crate::failure::{Failure, FailureKind as Kind, Result};
 use crate::lock::Lock;
+
+const BUSY_PAUSE: Duration = Duration::from_secs(1);
 
 pub(super) fn id(snapshot: &pb::Snapshot) -> SnapshotId {
     SnapshotId::from_slice(&snapshot.snapshot_id).unwrap_or_default()
@@ -52,10 +59,24 @@ pub(super) async fn take(
         }],
         ..Default::default()
     };
-    let taken = cluster.call("snapshot its contents", request, async |mut c, q| {
-        c.create_snapshots(q).await
-    });
-    let taken = taken.await?.snapshots.pop();
+    let (operation, mut waited) = ("snapshot its contents", Duration::ZERO);
+    let taken = loop {
+        let sent = cluster.try_call(operation, request.clone(), async |mut c, q| {
+            c.create_snapshots(q).await
+        });
+        match sent.await {
+            // A scheduled snapshot may be under way.
+            Err(CallError::Rejected(status)) if is_busy(&status) && waited < BUSY_WAIT => {}
+            result => {
+                break result
+                    .map_err(|e| call_failure(operation, &e))?
+                    .snapshots
+                    .pop();
+            }
+        }
+        tokio::time::sleep(BUSY_PAUSE).await;
+        waited += BUSY_PAUSE;
+    };
     let taken = taken.ok_or_else(|| Failure::new(Kind::Other, "the leader sent no snapshot"))?;
     for stale in list(cluster, volume).await? {
         if stale.number < taken.number && stale.snapshot_id != source {
