@@ -531,7 +531,7 @@ groups:
           summary: >-
             The last run of schedule {{ "{{" }} $labels.schedule {{ "}}" }} failed or was skipped
           description: >-
-            `ashlar schedule show` gives the cause. The alert clears when a run succeeds.
+            `ashlar schedule show` or `ashlar status` gives the cause. The alert clears when a run succeeds.
       - alert: AshlarBackupCorrupt
         expr: >-
           max by (schedule) (ashlar_metadata_backup_corrupt{namespace="{{ .Release.Namespace }}"}) > 0

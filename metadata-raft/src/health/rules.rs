@@ -324,7 +324,7 @@ pub const SCHEDULE: Rule = Rule {
     impact: Degraded,
     summary: "Scheduled snapshots or backups were not made",
     event: "schedule {} has missed a run",
-    action: "See the cause with `ashlar schedule show NAME`. The next successful run clears this condition.",
+    action: "See the cause with `ashlar schedule show NAME`, unless it was not created. The next successful run clears this condition.",
 };
 
 pub const BACKUP_CORRUPT: Rule = Rule {

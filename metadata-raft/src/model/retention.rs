@@ -4,7 +4,8 @@
 //! - The ages of a schedule are stored only while it exists and has some.
 //! - The snapshots of a volume that is gone, or no longer selected, expire as if the schedule still
 //!   took others. So a deleted volume can be recovered for as long as a deleted file.
-//! - Those of a volume at its snapshot space limit age too, or nothing would ever free the space.
+//! - At a volume's snapshot space limit they age too, so that retention by age frees the space. A run
+//!   then deletes only the oldest, because an outage may have expired many.
 //! - No command calls [`State::retention`], because it parses the cron expression.
 
 use std::collections::BTreeMap;
@@ -117,6 +118,9 @@ impl State {
         let is_left_over = rule.keep == 0 && rule.is_beyond(idle_ms) && !is_in_use(newest);
         if is_left_over && (rule.keep_for.is_none() || !self.is_last_point(newest)) {
             outdated.push(newest.id);
+        }
+        if is_at_limit {
+            outdated.truncate(1);
         }
         outdated
     }

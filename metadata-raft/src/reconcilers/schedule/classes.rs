@@ -48,6 +48,9 @@ pub(crate) async fn run(cx: Arc<Context>) {
             () = tokio::time::sleep(PERIOD) => {}
             _ = role.changed() => {}
         }
+        if !cx.consensus.is_leader() {
+            cx.leader.refused_schedules().clear();
+        }
     }
 }
 

@@ -191,7 +191,7 @@ pub struct Point {
 }
 
 /// The positions of the points to delete. `points` are those of one volume and schedule, oldest
-/// first. `idle_ms` is the age of the newest, if the schedule no longer selects the volume.
+/// first. `idle_ms` is the age of the newest, if the schedule takes no more of the volume.
 pub fn expired(rule: &Rule, points: &[Point], idle_ms: u64) -> Vec<usize> {
     let Some(newest) = points.last() else {
         return Vec::new();

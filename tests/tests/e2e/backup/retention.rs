@@ -90,20 +90,6 @@ fn ages_wait_until_no_older_member_can_lead() {
     assert_refused(&cluster, &format!("{create} --keep-for daily=30d"), level);
     assert_eq!(kept(&cluster, create), json!([2, null]));
     assert_refused(&cluster, "schedule update s --keep-for daily=30d", level);
-
-    // A restore brings the label of a cluster with a higher level.
-    let labels = "--label=ashlar.io/restored-from=backup \
-                  --label=csi.ashlar.io/snapshotSchedule=@daily;1,daily=30d;shop";
-    let create = format!("volume create r --size 4MiB --replicas 1 {labels}");
-    cluster.ok(&words(&create));
-    let alerts = |expected: bool| {
-        let status = cluster.json(&["status"])["conditions"].to_string();
-        let is_named = status.contains("AshlarScheduleFailed") && status.contains(level);
-        (is_named == expected).then_some(())
-    };
-    wait_until("the schedule's condition", LIMIT, || alerts(true));
-    cluster.ok(&words("volume delete r --yes"));
-    wait_until("its end", LIMIT, || alerts(false));
 }
 
 #[test]

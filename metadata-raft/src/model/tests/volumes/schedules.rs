@@ -184,6 +184,10 @@ fn snapshots_age_at_the_space_limit_but_not_while_runs_fail_otherwise() {
             m.state.snapshots().iter().filter(|s| s.is_shown()).count()
         });
         assert_eq!(left, expected);
+        let after_outage = m
+            .state
+            .outdated_after_run(schedule("nightly").id, &[VOLUME]);
+        assert_eq!(after_outage.len(), usize::from(at_limit.is_empty()));
     }
 }
 

@@ -1,10 +1,13 @@
 //! Schedules, as the leader carries them out.
 
+use ashlar_proto::class_schedule::SNAPSHOT_LABEL;
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::labels::SNAPSHOT_SPACE_LIMIT;
+use ashlar_proto::unstable::settings::RESTORED_FROM;
 
 use super::*;
 use crate::context::Context;
+use crate::health::{cluster_health, rules};
 use crate::model::{
     Action, Command, Feature, Operation, Outcome, RequestKey, Run, Schedule, ScheduleId, Target,
 };
@@ -17,6 +20,11 @@ async fn propose(cx: &Context, operation: Operation) {
     let request = RequestKey::generate();
     let response = cx.consensus.propose(Command { request, operation });
     assert!(response.await.is_ok());
+}
+
+async fn raise(cx: &Context, level: u32) {
+    let release = "test".into();
+    propose(cx, Operation::RaiseLevel { level, release }).await;
 }
 
 /// Returns the outcome of a run, and the number of snapshots that are left.
@@ -85,10 +93,9 @@ async fn a_schedule_at_the_space_limit_expires_snapshots_and_then_resumes() {
         set: [(SNAPSHOT_SPACE_LIMIT.to_owned(), "150%".to_owned())].into(),
         remove: Vec::new(),
     };
-    client.set_volume_labels(label).await.unwrap();
     let cx = &cluster.members[&1].member.context;
-    let (level, release) = (Feature::Retention.level(), "test".into());
-    propose(cx, Operation::RaiseLevel { level, release }).await;
+    raise(cx, Feature::Retention.level()).await;
+    client.set_volume_labels(label).await.unwrap();
     // It is not due for half an hour, so the test starts every run.
     let start_ms = crate::clock::unix_ms();
     let stored = Schedule {
@@ -126,4 +133,42 @@ async fn a_schedule_at_the_space_limit_expires_snapshots_and_then_resumes() {
     assert_eq!(history[..2], [(taken, 1), (taken, 2)]);
     assert_eq!(history[2..5], [(refused, 2), (refused, 2), (refused, 1)]);
     assert_eq!(history[5], (taken, 2));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_schedule_is_a_condition_until_the_level_allows_its_ages() {
+    let cluster = Cluster::start(1).await;
+    cluster.populate().await;
+    let (mut client, cx) = (cluster.client(1), &cluster.members[&1].member.context);
+    raise(cx, Feature::Retention.level() - 1).await;
+    let labels = [
+        (RESTORED_FROM, "backup"),
+        (SNAPSHOT_LABEL, "@yearly;1,daily=30d;shop"),
+    ];
+    let restored = pb::CreateVolumeRequest {
+        request_id: request(),
+        name: "v".into(),
+        size_bytes: 1 << 20,
+        pool: "p".into(),
+        labels: labels
+            .map(|(key, value)| (key.to_owned(), value.to_owned()))
+            .into(),
+        ..Default::default()
+    };
+    client.create_volume(restored).await.unwrap();
+    let subject = || {
+        let mut alerts = cluster_health(cx).alerts.into_iter();
+        alerts
+            .find(|alert| alert.name == rules::SCHEDULE.name)?
+            .subjects
+            .pop()
+    };
+    let named = eventually("the condition", || async { subject() }).await;
+    assert!(
+        named.contains("not created: retention by age needs feature level 10"),
+        "{named}"
+    );
+    raise(cx, Feature::Retention.level()).await;
+    eventually("its end", || async { subject().is_none().then_some(()) }).await;
+    assert!(!cx.consensus.state().schedules().is_empty());
 }
