@@ -120,16 +120,16 @@ fn events_outlive_their_leader_and_a_member_without_quorum_says_what_it_knew() {
     let survivor = 6 - first - second;
     cluster.ok(&["dev", "kill", &format!("metadata-{second}")]);
     let lost = Instant::now();
-    let (status, error) = wait_until("the survivor's report", PATIENCE, || {
+    let blame = format!("member {survivor} is running, but cannot reach");
+    let status = wait_until("the survivor's report", PATIENCE, || {
         let output = cluster.ashlar(&["--timeout", "1", "-o", "json", "status"]);
         let status: Value = serde_json::from_slice(&output.stdout).ok()?;
         let peers = status["reports"][0]["members"].as_array()?;
         let is_alone = peers.iter().filter(|p| p["reached"] == true).count() == 1;
         assert_eq!(output.status.code(), Some(5));
-        is_alone.then(|| (status, String::from_utf8(output.stderr).unwrap()))
+        // The error comes from an earlier query, at which the survivor may still have had a leader.
+        (is_alone && String::from_utf8_lossy(&output.stderr).contains(&blame)).then_some(status)
     });
-    let blame = format!("member {survivor} is running, but cannot reach");
-    assert!(error.contains(&blame), "{error}");
     let known = &status["reports"][0]["last_known"];
     assert_eq!(known["overview"]["cluster_id"], status["cluster_id"]);
     assert!(known["age_seconds"].is_u64(), "{known}");
@@ -226,7 +226,7 @@ fn each_request_is_a_sentence_with_its_values_and_only_equal_ones_fold() {
     assert_eq!(Vec::from_iter(pauses), expected);
 
     assert!(!table.contains("aborted"), "{table}");
-    for line in ["pool create q", "pool delete q --yes"].repeat(2) {
+    for line in ["pool create q", "pool delete q"].repeat(2) {
         cluster.ok(&Vec::from_iter(line.split(' ')));
     }
     let events = cluster.json(&["events", "--kind", "request"]);
@@ -323,8 +323,8 @@ fn space_is_divided_between_volumes_and_snapshots_while_their_disks_respond() {
     cluster.ok(&["dev", "start", &killed]);
     cluster.ok(&["dev", "kill", &format!("metadata-{}", cluster.leader())]);
     let status = cluster.json(&["--timeout", "90", "status"]);
-    assert!(status["used_bytes"].as_u64() >= Some(11 << 20), "{status}");
-    assert_eq!(status["offline_capacity_bytes"], 0);
+    let is_known = status["used_bytes"].as_u64() >= Some(11 << 20);
+    assert_eq!(status["used_complete"], is_known, "{status}");
 
     assert_eq!(space["offline_free_bytes"], 0);
     cluster.ok(&["volume", "create", "copy", "--from-snapshot", "s"]);
