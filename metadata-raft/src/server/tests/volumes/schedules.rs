@@ -9,7 +9,7 @@ use super::*;
 use crate::context::Context;
 use crate::health::{cluster_health, rules};
 use crate::model::{
-    Action, Command, Feature, Operation, Outcome, RequestKey, Run, Schedule, ScheduleId, Target,
+    Command, Feature, Operation, Outcome, RequestKey, Run, Schedule, ScheduleId, Target,
 };
 use crate::reconcilers::schedule::snapshot::execute;
 use crate::reconcilers::schedule::tests::hourly;
@@ -98,23 +98,22 @@ async fn a_schedule_at_the_space_limit_expires_snapshots_and_then_resumes() {
     client.set_volume_labels(label).await.unwrap();
     // It is not due for half an hour, so the test starts every run.
     let start_ms = crate::clock::unix_ms();
-    let stored = Schedule {
+    let hourly = pb::CreateScheduleRequest {
+        name: "hourly".into(),
         cron: format!("{} * * * *", (start_ms / 60_000 + 30) % 60),
-        target: Target::Volume(VolumeId::from_slice(&volume.volume_id).unwrap()),
+        volume_id: volume.volume_id.clone(),
         keep: 1,
-        ..hourly(start_ms)
+        ..Default::default()
     };
-    let (id, ages) = (stored.id, "hourly=1h".parse().unwrap());
-    propose(
-        cx,
-        Action::CreateSchedule(Box::new(stored), ages).operation(),
-    )
-    .await;
+    let created = crate::rpc::schedules::create(cx, hourly, "hourly=1h".parse().unwrap());
+    assert!(created.await.is_ok());
+    let id = cx.consensus.state().schedules().get("hourly").unwrap().id;
     let (mut left, mut history) = (0, Vec::new());
     for hour in 1..=6 {
         for node in 1..=3 {
             let mut report = heartbeat(node, vec![volume.volume_id.clone()]);
             report.disks[0].volume_bytes = vec![left as u64 * volume.size_bytes];
+            report.speaks_level = Feature::Retention.level();
             client.heartbeat(report).await.unwrap();
         }
         // The reconciler would repeat a run that began on time.
