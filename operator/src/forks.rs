@@ -50,6 +50,8 @@ pub async fn run(cx: &Context) {
         let (mut open, mut errors) = (forks.objects(), Errors::default());
         open.retain(|fork| !fork.status().request.is_finished());
         open.sort_by_key(|fork| fork.creation_timestamp());
+        let points = Vec::from_iter(open.iter().filter_map(|f| f.status().request.point.clone()));
+        cx.metadata.hold_points(points).await;
         for fork in &open {
             errors.note(name_of(&**fork), Box::pin(advance(cx, fork, checks)).await);
         }
@@ -99,7 +101,7 @@ async fn start(
     ensure!(
         existing.as_ref().is_none_or(is_own),
         Impossible(format!(
-            "a claim named {} exists; delete it, or give the request another name",
+            "a claim named {} exists; give the request another name, which the new claim gets",
             name_of(fork)
         ))
     );

@@ -6,13 +6,19 @@ use std::time::Duration;
 use ashlar_platform::grpc::{self, CallError, ConnectOptions, FailoverClient, RetryPolicy};
 use ashlar_platform::identity::Tls;
 use ashlar_platform::os::random::request_id;
+use ashlar_platform::unstable::call_any_service;
 use ashlar_proto::access::Role;
+use ashlar_proto::ids::SnapshotId;
 use ashlar_proto::rpc::daemon::storage_daemon_client::StorageDaemonClient;
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::rpc::metadata::metadata_client::MetadataClient;
+use ashlar_proto::unstable::control::HoldPointsRequest;
+use ashlar_proto::unstable::control::schedules_client::SchedulesClient;
 use serde::de::DeserializeOwned;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
+
+use crate::resources::PointStatus;
 
 const RETRY: RetryPolicy = RetryPolicy::with_deadline(Duration::from_secs(6));
 const PAGE_SIZE: u32 = 500;
@@ -39,6 +45,27 @@ impl Metadata {
     pub fn new(addresses: &[String], tls: Option<Arc<Tls>>) -> anyhow::Result<Self> {
         let client = FailoverClient::new(addresses, tls.clone(), ConnectOptions::default())?;
         Ok(Self { client, tls })
+    }
+
+    /// Keeps the points of unfinished requests from expiring (RP6). The next round tries again.
+    pub async fn hold_points(&self, points: Vec<PointStatus>) {
+        let ids = points
+            .iter()
+            .filter_map(|point| point.id.parse::<SnapshotId>().ok());
+        let request = HoldPointsRequest {
+            ids: ids.map(|id| id.to_vec()).collect(),
+        };
+        if request.ids.is_empty() {
+            return;
+        }
+        let send = |channel| {
+            let request = request.clone();
+            async move { SchedulesClient::new(channel).hold_points(request).await }
+        };
+        let held = call_any_service(&self.client, &RETRY, "hold restore points", send);
+        if let Err(error) = Box::pin(held).await {
+            tracing::debug!(%error, "cannot hold restore points");
+        }
     }
 
     /// Sends a request with failover. All attempts carry the same request id.

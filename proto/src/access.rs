@@ -258,6 +258,7 @@ pub const PROCEDURES: &[Procedure] = &[
     changes("ashlar.control.v1.Schedules/UpdateSchedule", ADMINS),
     changes("ashlar.control.v1.Schedules/ModifyVolume", CONTROLLERS),
     reads("ashlar.control.v1.Schedules/ListRetentions", BACKUP_WORKERS),
+    reads("ashlar.control.v1.Schedules/HoldPoints", CONTROLLERS),
     reads("ashlar.raft.v1.Raft/AppendEntries", MEMBERS),
     reads("ashlar.raft.v1.Raft/Vote", MEMBERS),
     reads("ashlar.raft.v1.Raft/TransferLeader", MEMBERS),

@@ -10,6 +10,7 @@ pub(crate) mod backup_runs;
 pub(crate) mod backup_workers;
 pub(crate) mod client_search;
 pub(crate) mod freezes;
+pub(crate) mod held_points;
 pub(crate) mod io_stats;
 pub mod liveness;
 pub(crate) mod maintenance;
@@ -62,6 +63,7 @@ pub(crate) struct LeaderState {
     pub onsets: Onsets,
     pub freezes: freezes::FreezeBoard,
     pub pods: pods::PodBoard,
+    pub held_points: held_points::HeldPoints,
     pub mirror_reports: MirrorReports,
     /// The last listing of the default repository, and when it arrived.
     pub backup_list: Mutex<Option<(Instant, BackupRunResult)>>,

@@ -1,6 +1,8 @@
 //! The service `Schedules`: retention by age, and changes of a volume's class schedules.
 
 use ashlar_proto::backup_request::SOURCE_LABEL;
+use std::time::Instant;
+
 use ashlar_proto::class_schedule::{BACKUP_LABEL, SNAPSHOT_LABEL};
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::unstable::control;
@@ -89,11 +91,22 @@ pub(crate) async fn list_retentions(
     let restoring = state.volumes().filter(|v| v.is_restoring());
     let sources = restoring.flat_map(|v| [SOURCE_LABEL, RESTORED_FROM].map(|l| v.labels.get(l)));
     let sources = sources.filter_map(|id| uuid::Uuid::parse_str(id?).ok());
+    let held = cx.leader.held_points.ids(Instant::now()).into_iter();
     Ok(control::ListRetentionsResponse {
         retentions: retentions.collect(),
-        backups_in_use: sources.map(Vec::from).collect(),
+        backups_in_use: sources.map(Vec::from).chain(held.map(Vec::from)).collect(),
         is_overwriting,
     })
+}
+
+pub(crate) async fn hold_points(
+    cx: &Context,
+    request: control::HoldPointsRequest,
+) -> Result<control::HoldPointsResponse, Fault> {
+    cx.consensus.linearize().await?;
+    let ids = request.ids.into_iter().filter_map(|id| id.try_into().ok());
+    cx.leader.held_points.hold(ids, Instant::now());
+    Ok(control::HoldPointsResponse {})
 }
 
 fn keep_for(text: &str) -> Result<KeepFor, Status> {

@@ -171,6 +171,7 @@ routed_control!(Schedules {
     retention::update_schedule: UpdateScheduleRequest => Schedule;
     retention::modify_volume: ModifyVolumeRequest => Volume;
     retention::list_retentions: ListRetentionsRequest => ListRetentionsResponse;
+    retention::hold_points: HoldPointsRequest => HoldPointsResponse;
 });
 
 routed_control!(Shares {

@@ -149,7 +149,9 @@ pub async fn choose(
         ))
     })?;
     let backup = backups.iter().find(|b| b.point.id == point.id);
-    Ok(chosen(&viewer, point, backup))
+    let chosen = chosen(&viewer, point, backup);
+    cx.metadata.hold_points(vec![chosen.status.clone()]).await;
+    Ok(chosen)
 }
 
 /// Whether a chosen point is still there.

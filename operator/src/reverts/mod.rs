@@ -74,7 +74,9 @@ pub async fn run(cx: &Context) {
             errors.note(name_of(&**request), mark(cx, request).await);
         }
         open.retain(|request| !is_finished(request));
-        open.sort_by_key(|request| request.creation_timestamp());
+        open.sort_by_key(|request| (request.creation_timestamp(), request.name_any()));
+        let points = Vec::from_iter(open.iter().filter_map(|r| r.status().point.clone()));
+        cx.metadata.hold_points(points).await;
         let is_obsolete = |job: &Arc<Job>| {
             has_ended(job) && open.iter().all(|r| job_name(cx, r) != name_of(&**job))
         };

@@ -121,7 +121,9 @@ async fn take(
 
 /// Deletes the schedule's expired snapshots.
 async fn retain(cx: &Context, schedule: &Schedule, at_limit: &[VolumeId]) -> Result<(), String> {
-    let outdated = (cx.consensus.state()).outdated_after_run(schedule.id, at_limit);
+    let mut outdated = (cx.consensus.state()).outdated_after_run(schedule.id, at_limit);
+    let held = cx.leader.held_points.ids(Instant::now());
+    outdated.retain(|id| !held.contains(&id.0));
     for part in outdated.chunks(validate::BATCH_MAX) {
         let request = pb::DeleteSnapshotsRequest {
             request_id: RequestKey::generate().0.to_vec(),

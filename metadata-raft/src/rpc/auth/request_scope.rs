@@ -315,6 +315,14 @@ impl Scoped for control::ListRetentionsRequest {
     }
 }
 
+impl Scoped for control::HoldPointsRequest {
+    const METHOD: &'static str = "ashlar.control.v1.Schedules/HoldPoints";
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::READS
+    }
+}
+
 macro_rules! requests {
     ($($method:ident($request:ident: $type:ident) => $about:expr;)*) => {
         $(impl Scoped for pb::$type {

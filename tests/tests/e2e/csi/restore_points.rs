@@ -257,6 +257,61 @@ fn a_user_gets_back_the_data_of_the_namespace_and_no_other() {
     a_namesake_inherits_only_by_permission(&world, &points, &volume);
 }
 
+#[test]
+fn retention_spares_the_points_of_unfinished_requests() {
+    let Some(world) = World::start() else { return };
+    world.namespace("shop");
+    let (volume, cluster) = (world.bound_claim("shop/db"), &world.site.cluster);
+    world.set_stamp("shop/db", 1);
+    world.site.class("late", "WaitForFirstConsumer", &json!({}));
+    let names = ["volumeforks", "volumereverts", "unused"];
+    for name in names {
+        let cron = "--cron=* * * * *";
+        cluster.ok(&[
+            "schedule", "create", name, cron, "--keep=1", "--volume", &volume,
+        ]);
+    }
+    let after_run = |name: &str, runs: u64| {
+        wait_until(&format!("run {runs} of {name}"), LIMIT, || {
+            let shown = cluster.json(&["schedule", "show", name]);
+            (shown["runs"].as_u64()? >= runs && shown["last"]["outcome"] == "done").then_some(())
+        });
+    };
+    let ready = |name: &str| {
+        let all = cluster.json(&["snapshot", "list", &volume]);
+        let own = all.as_array().unwrap().iter();
+        let own =
+            own.filter(|s| s["state"] == "ready" && s["labels"]["ashlar.io/schedule"] == name);
+        Vec::from_iter(own.map(|snapshot| snapshot["id"].clone()))
+    };
+    let points = names.map(|name| {
+        after_run(name, 1);
+        cluster.ok(&["schedule", "pause", name]);
+        json!({ "claimName": "db", "point": ready(name).pop() })
+    });
+    // The fork waits for a pod, and nothing runs the revert's Job.
+    let mut fork = points[0].clone();
+    fork["storageClassName"] = json!("late");
+    world.submit("VolumeFork", "shop/a", &fork).unwrap();
+    world.submit("VolumeRevert", "shop/a", &points[1]).unwrap();
+    for kind in &names[..2] {
+        wait_until("the request's start", LIMIT, || {
+            let request = world.site.api.get(&format!("shop/{kind}"), "a")?;
+            (request["status"]["phase"] == "Running").then_some(())
+        });
+    }
+    let runs = names.map(|name| {
+        let before = cluster.json(&["schedule", "show", name]);
+        cluster.ok(&["schedule", "resume", name]);
+        before
+    });
+    for (index, name) in names.into_iter().enumerate() {
+        after_run(name, runs[index]["runs"].as_u64().unwrap() + 1);
+        let is_kept = ready(name).contains(&points[index]["point"]);
+        assert_eq!(is_kept, name != "unused", "{name}");
+    }
+}
+
 fn all_points_are_listed(world: &World, volume: &str) -> Points {
     let cluster = &world.site.cluster;
     let to = format!(
