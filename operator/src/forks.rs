@@ -50,11 +50,10 @@ pub async fn run(cx: &Context) {
         let (mut open, mut errors) = (forks.objects(), Errors::default());
         open.retain(|fork| !fork.status().request.is_finished());
         open.sort_by_key(|fork| fork.creation_timestamp());
-        let points = Vec::from_iter(open.iter().filter_map(|f| f.status().request.point.clone()));
-        cx.metadata.hold_points(points).await;
-        for fork in &open {
-            errors.note(name_of(&**fork), Box::pin(advance(cx, fork, checks)).await);
-        }
+        let points = Vec::from_iter(open.iter().filter_map(|f| f.status().request.point_id()));
+        errors.note("all requests", cx.metadata.hold_points(points).await);
+        let step = async |fork: &VolumeFork| advance(cx, fork, checks).await;
+        errors.note_each(&open, step).await;
         errors.finish()
     })
     .await;
@@ -85,7 +84,9 @@ async fn advance(cx: &Context, cached: &VolumeFork, checks: bool) -> anyhow::Res
         return Ok(());
     };
     status.request.enter(phase);
-    status::write(&forks, &fork, &status).await.map(drop)
+    status::write(&forks, &fork, &status).await?;
+    status.request.announce(cx, &fork, name_of(&fork));
+    Ok(())
 }
 
 /// Chooses the point and creates the claim. Returns `None` if another release may serve the source.

@@ -16,9 +16,7 @@ use ashlar_proto::unstable::control::HoldPointsRequest;
 use ashlar_proto::unstable::control::schedules_client::SchedulesClient;
 use serde::de::DeserializeOwned;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Response, Status};
-
-use crate::resources::PointStatus;
+use tonic::{Code, Response, Status};
 
 const RETRY: RetryPolicy = RetryPolicy::with_deadline(Duration::from_secs(6));
 const PAGE_SIZE: u32 = 500;
@@ -34,6 +32,21 @@ pub struct Refused {
     pub status: Status,
 }
 
+impl Refused {
+    fn new(operation: &'static str, error: CallError) -> Self {
+        let status = match error {
+            CallError::Rejected(status) => status,
+            // The last cause differs from round to round, and would be written each time.
+            CallError::Exhausted { last, .. } => {
+                let cause = last.message();
+                tracing::debug!(operation, cause, "no metadata leader responds");
+                Status::unavailable("the metadata cluster is unavailable")
+            }
+        };
+        Self { operation, status }
+    }
+}
+
 pub type Result<T> = std::result::Result<T, Refused>;
 
 pub struct Metadata {
@@ -47,24 +60,25 @@ impl Metadata {
         Ok(Self { client, tls })
     }
 
-    /// Keeps the points of unfinished requests from expiring (RP6). The next round tries again.
-    pub async fn hold_points(&self, points: Vec<PointStatus>) {
-        let ids = points
-            .iter()
-            .filter_map(|point| point.id.parse::<SnapshotId>().ok());
+    /// Keeps the points of unfinished requests from expiring (RP6).
+    pub async fn hold_points(&self, ids: Vec<String>) -> anyhow::Result<()> {
+        let ids = ids.iter().filter_map(|id| id.parse::<SnapshotId>().ok());
         let request = HoldPointsRequest {
             ids: ids.map(|id| id.to_vec()).collect(),
         };
         if request.ids.is_empty() {
-            return;
+            return Ok(());
         }
         let send = |channel| {
             let request = request.clone();
             async move { SchedulesClient::new(channel).hold_points(request).await }
         };
-        let held = call_any_service(&self.client, &RETRY, "hold restore points", send);
-        if let Err(error) = Box::pin(held).await {
-            tracing::debug!(%error, "cannot hold restore points");
+        let operation = "hold the restore points";
+        match Box::pin(call_any_service(&self.client, &RETRY, operation, send)).await {
+            Ok(_) => Ok(()),
+            // An older leader has no holds.
+            Err(CallError::Rejected(status)) if status.code() == Code::Unimplemented => Ok(()),
+            Err(error) => Err(Refused::new(operation, error).into()),
         }
     }
 
@@ -78,21 +92,7 @@ impl Metadata {
         let (send, request) = (&send, &request);
         let attempt = move |client| async move { send(client, request.clone()).await };
         let outcome = Box::pin(self.client.call(&RETRY, operation, attempt)).await;
-        outcome.map_err(|error| {
-            let status = match error {
-                CallError::Rejected(status) => status,
-                // The last cause differs from round to round, and would be written each time.
-                CallError::Exhausted { last, .. } => {
-                    tracing::debug!(
-                        operation,
-                        cause = last.message(),
-                        "no metadata leader responds"
-                    );
-                    Status::unavailable("the metadata cluster is unavailable")
-                }
-            };
-            Refused { operation, status }
-        })
+        outcome.map_err(|error| Refused::new(operation, error))
     }
 
     pub async fn nodes(&self) -> Result<Vec<pb::Node>> {

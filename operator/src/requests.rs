@@ -1,6 +1,7 @@
 //! What VolumeReverts and VolumeForks share: their phases, and the claim that they name.
 
 use ashlar_kube::Object;
+use ashlar_kube::events::EventType;
 use ashlar_kube::objects::{name_of, uid_of};
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::metadata as pb;
@@ -64,6 +65,29 @@ impl RequestStatus {
         let condition = Condition::new("Complete", is_complete, reason, &message);
         self.conditions = status::conditions(&self.conditions, &[condition]);
         (self.phase, self.message) = (Some(phase), Some(message));
+    }
+
+    pub fn point_id(&self) -> Option<String> {
+        Some(self.point.as_ref()?.id.clone())
+    }
+
+    /// Writes a Kubernetes Event if the request has ended. `claim` is the one that gets the data.
+    pub fn announce(&self, cx: &Context, request: &impl Object, claim: &str) {
+        let source = self.point.as_ref().map_or("its source".into(), |point| {
+            format!("the {:?} of ", point.type_).to_lowercase() + &point.time
+        });
+        let (type_, reason, note) = match self.phase {
+            Some(RequestPhase::Succeeded) => {
+                let note = format!("claim {claim} has the data of {source}");
+                (EventType::Normal, "Succeeded", note)
+            }
+            Some(RequestPhase::Failed) => {
+                let note = self.message.clone().unwrap_or_default();
+                (EventType::Warning, "Failed", note)
+            }
+            _ => return,
+        };
+        (cx.events).send(request.object_ref(&()), type_, reason, note);
     }
 }
 

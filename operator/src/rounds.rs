@@ -4,11 +4,13 @@
 //! pod stays ready, because the other controllers still work.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use ashlar_kube::ApiError;
+use ashlar_kube::objects::name_of;
+use ashlar_kube::{ApiError, Object};
 use ashlar_platform::observe::Scrape;
+use futures::StreamExt as _;
 
 use crate::metrics::{FAILURES, SUCCESS_AGE};
 
@@ -16,6 +18,8 @@ use crate::metrics::{FAILURES, SUCCESS_AGE};
 const LOG_PAUSE: Duration = Duration::from_secs(300);
 /// Errors of one round that are named. The others are counted.
 const NAMED_MAX: usize = 10;
+/// Objects that [`Errors::note_each`] handles at once.
+const AT_ONCE_MAX: usize = 16;
 
 /// Each controller's last success, or its start.
 fn successes() -> MutexGuard<'static, BTreeMap<&'static str, Instant>> {
@@ -95,6 +99,19 @@ impl Errors {
             Err(error) => self.named.push(format!("{object}: {error:#}")),
         }
         None
+    }
+
+    /// Runs a step for several objects at once, so that a slow one does not delay the others.
+    pub async fn note_each<K: Object>(
+        &mut self,
+        objects: &[Arc<K>],
+        step: impl AsyncFn(&K) -> anyhow::Result<()>,
+    ) {
+        let steps = objects.iter().map(|object| Box::pin(step(object)));
+        let outcomes: Vec<_> = (futures::stream::iter(steps).buffered(AT_ONCE_MAX).collect()).await;
+        for (object, outcome) in objects.iter().zip(outcomes) {
+            self.note(name_of(&**object), outcome);
+        }
     }
 
     pub fn finish(mut self) -> anyhow::Result<()> {

@@ -4,7 +4,7 @@ kind: CustomResourceDefinition
 metadata:
   name: volumeforks.ashlar.io
   annotations:
-    ashlar.io/revision: "1"
+    ashlar.io/revision: "2"
 spec:
   group: ashlar.io
   scope: Namespaced
@@ -17,6 +17,7 @@ spec:
       additionalPrinterColumns:
         - { name: Claim, type: string, jsonPath: '.spec.claimName' }
         - { name: Point, type: string, jsonPath: '.status.point.time' }
+        - { name: Type, type: string, jsonPath: '.status.point.type' }
         - { name: Phase, type: string, jsonPath: '.status.phase' }
         - { name: Message, type: string, jsonPath: '.status.message' }
         - { name: Age, type: date, jsonPath: '.metadata.creationTimestamp' }
@@ -48,7 +49,10 @@ spec:
                 time:
                   description: Use the claim's newest restore point at or before this time, such as 2027-01-31T14:00:00+01:00.
                   type: string
-                  format: date-time
+                  maxLength: 40
+                  x-kubernetes-validations:
+                    - rule: self.matches('^[0-9]{4}(-[0-9]{2}){2}T[0-9]{2}(:[0-9]{2}){2}([.][0-9]+)?(Z|[-+][0-9]{2}:[0-9]{2})$')
+                      message: write it with seconds and a zone, like 2027-01-31T14:00:00+01:00 or 2027-01-31T13:00:00Z
                 storageClassName:
                   description: The class of the new claim. The default is that of the source.
                   type: string

@@ -4,7 +4,7 @@ kind: CustomResourceDefinition
 metadata:
   name: volumereverts.ashlar.io
   annotations:
-    ashlar.io/revision: "3"
+    ashlar.io/revision: "4"
 spec:
   group: ashlar.io
   scope: Namespaced
@@ -17,6 +17,7 @@ spec:
       additionalPrinterColumns:
         - { name: Claim, type: string, jsonPath: '.spec.claimName' }
         - { name: Point, type: string, jsonPath: '.status.point.time' }
+        - { name: Type, type: string, jsonPath: '.status.point.type' }
         - { name: Phase, type: string, jsonPath: '.status.phase' }
         - { name: Message, type: string, jsonPath: '.status.message' }
         - { name: Age, type: date, jsonPath: '.metadata.creationTimestamp' }
@@ -48,7 +49,10 @@ spec:
                 time:
                   description: Use the claim's newest restore point at or before this time, such as 2027-01-31T14:00:00+01:00.
                   type: string
-                  format: date-time
+                  maxLength: 40
+                  x-kubernetes-validations:
+                    - rule: self.matches('^[0-9]{4}(-[0-9]{2}){2}T[0-9]{2}(:[0-9]{2}){2}([.][0-9]+)?(Z|[-+][0-9]{2}:[0-9]{2})$')
+                      message: write it with seconds and a zone, like 2027-01-31T14:00:00+01:00 or 2027-01-31T13:00:00Z
                 volumeSnapshotName:
                   description: A VolumeSnapshot of that claim, or one that is a backup.
                   type: string
@@ -60,7 +64,7 @@ spec:
                   pattern: ^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$
                   maxLength: 36
                 noUndo:
-                  description: Reuse the space of the current contents. An interrupted request then cannot be undone.
+                  description: Reuse the space of the current contents. An interrupted request then cannot be rolled back.
                   type: boolean
             status:
               type: object

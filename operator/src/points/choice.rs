@@ -99,8 +99,20 @@ pub fn search<'a>(cx: &'a Context, request: &impl Object) -> anyhow::Result<Sear
     })
 }
 
-/// Chooses among the points of `claim` in the request's namespace. `volume` is the claim's.
+/// Chooses and holds a point of `claim` in the request's namespace. `volume` is the claim's.
 pub async fn choose(
+    cx: &Context,
+    request: &impl Object,
+    claim: &str,
+    volume: Option<(&pb::Volume, &PersistentVolume)>,
+    wanted: Wanted,
+) -> anyhow::Result<Chosen> {
+    let chosen = find(cx, request, claim, volume, wanted).await?;
+    (cx.metadata.hold_points(vec![chosen.status.id.clone()])).await?;
+    Ok(chosen)
+}
+
+async fn find(
     cx: &Context,
     request: &impl Object,
     claim: &str,
@@ -144,14 +156,18 @@ pub async fn choose(
         .creation_timestamp()
         .map_or(i64::MAX, |at| at.0.as_second());
     let point = select(&points, wanted, now).map_err(|why| {
-        Impossible(format!(
-            "{why}; see `kubectl describe restorepoints {claim}`"
-        ))
+        let earlier = format!(
+            "for those of an earlier namespace, an administrator annotates the Namespace with \
+             {INHERIT}=true"
+        );
+        Impossible(match (points.is_empty(), volume) {
+            (true, None) => format!("no claim {claim} is bound, and it has no backups; {earlier}"),
+            (true, Some(_)) => format!("{why}, nor any other; {earlier}"),
+            (false, _) => format!("{why}; see `kubectl describe restorepoints {claim}`"),
+        })
     })?;
     let backup = backups.iter().find(|b| b.point.id == point.id);
-    let chosen = chosen(&viewer, point, backup);
-    cx.metadata.hold_points(vec![chosen.status.clone()]).await;
-    Ok(chosen)
+    Ok(chosen(&viewer, point, backup))
 }
 
 /// Whether a chosen point is still there.

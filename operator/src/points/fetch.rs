@@ -10,9 +10,9 @@ use ashlar_proto::rpc::metadata as pb;
 use super::point::{Backup, Snapshot};
 use crate::context::Context;
 
-/// Each poll is a line of the audit log, so their pause doubles from this.
-const FIRST_POLL_PAUSE: Duration = Duration::from_millis(500);
-const POLL_PAUSE_MAX: Duration = Duration::from_secs(15);
+/// The pause between the polls of a search doubles between these.
+const FIRST_POLL_PAUSE: Duration = Duration::from_millis(250);
+const POLL_PAUSE_MAX: Duration = Duration::from_secs(4);
 
 pub async fn snapshots(cx: &Context, volume_id: &[u8]) -> anyhow::Result<Vec<Snapshot>> {
     let (mut all, mut page_token) = (Vec::new(), String::new());
@@ -46,6 +46,17 @@ pub async fn has_snapshot(cx: &Context, id: SnapshotId) -> anyhow::Result<bool> 
         Err(refused) if refused.status.code() == tonic::Code::NotFound => Ok(false),
         found => Ok(found?.state() == pb::SnapshotState::Ready),
     }
+}
+
+/// When a scheduled backup last ended.
+pub async fn last_backup_run(cx: &Context) -> anyhow::Result<Option<u64>> {
+    let request = pb::ListSchedulesRequest::default();
+    let listed = (cx.metadata).call("list the schedules", request, async |mut c, q| {
+        c.list_schedules(q).await
+    });
+    let schedules = listed.await?.schedules.into_iter();
+    let runs = schedules.filter_map(|s| s.last.filter(|_| !s.backup_url.is_empty()));
+    Ok(runs.map(|run| run.ended_unix_ms).max())
 }
 
 /// A search of the default repository by a backup worker (J9).

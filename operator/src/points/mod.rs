@@ -43,8 +43,13 @@ pub async fn run(cx: &Context) {
     let selector = cx.config.selector();
     let objects = Cache::watch(cx.api.all::<RestorePoints>(), &selector, |_| (), None);
     let (catalog, mut known) = (Catalog::new(cx), Known::new());
+    let mut last_run = None;
     let lists = repeat("restore-points", PAUSE, async || {
         objects.ready().await;
+        let run = fetch::last_backup_run(cx).await?;
+        if std::mem::replace(&mut last_run, run) < run {
+            catalog.expect_changes();
+        }
         round(cx, &objects, &catalog, &mut known).await
     });
     tokio::join!(lists, catalog.run(cx));

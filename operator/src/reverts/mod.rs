@@ -6,6 +6,7 @@
 //!   claim when its pod stops weeks later.
 //! - It carries its own uid before it runs. A copy from a backup has another uid, and never runs.
 //! - It is in its claim's history before it runs. The same manifest never runs on that claim again.
+//! - Only the newest request of a claim starts, so no earlier one reports data that is about to go.
 
 mod history;
 
@@ -14,6 +15,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use ashlar_kube::objects::{name_of, uid_of};
 use ashlar_kube::{ApiError, Cache, delete_uid};
+use ashlar_platform::grpc::AuditUser;
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::metadata as pb;
 use k8s_openapi::api::batch::v1::Job;
@@ -35,6 +37,11 @@ use crate::volumes::volume_id;
 
 /// On a Job: the volume that it overwrites.
 const VOLUME: &str = "ashlar.io/volume";
+/// On a Job: the id of its snapshot or backup.
+const SOURCE: &str = "ashlar.io/source";
+/// On a request: its resource version when an operator first saw it. Creation times have only
+/// seconds, and a clock may be wrong.
+const ORDER: &str = "ashlar.io/request-order";
 /// On a request: its uid when an operator first saw it.
 const FIRST_UID: &str = "ashlar.io/request-uid";
 const COPY: &str = "it is a restored copy of an earlier request, so the claim is unchanged; to \
@@ -69,14 +76,16 @@ pub async fn run(cx: &Context) {
     let jobs = Cache::watch(cx.api.own::<Job>(), &job_selector(cx), |_| (), None);
     repeat("reverts", FAST, async || {
         requests.ready().await;
-        let (mut open, mut errors) = (requests.objects(), Errors::default());
-        for request in &open {
-            errors.note(name_of(&**request), mark(cx, request).await);
-        }
+        let (mut all, mut errors) = (requests.objects(), Errors::default());
+        all.sort_by_cached_key(|r| (order(r), r.creation_timestamp(), r.name_any()));
+        errors.note_each(&all, async |r| mark(cx, r).await).await;
+        let mut open = all.clone();
         open.retain(|request| !is_finished(request));
-        open.sort_by_key(|request| (request.creation_timestamp(), request.name_any()));
-        let points = Vec::from_iter(open.iter().filter_map(|r| r.status().point.clone()));
-        cx.metadata.hold_points(points).await;
+        let mut points = Vec::from_iter(open.iter().filter_map(|r| r.status().point_id()));
+        // A request that names a VolumeSnapshot has no point.
+        let unfinished = jobs.objects().into_iter().filter(|job| !has_ended(job));
+        points.extend(unfinished.filter_map(|job| job.labels().get(SOURCE).cloned()));
+        errors.note("all requests", cx.metadata.hold_points(points).await);
         let is_obsolete = |job: &Arc<Job>| {
             has_ended(job) && open.iter().all(|r| job_name(cx, r) != name_of(&**job))
         };
@@ -85,9 +94,9 @@ pub async fn run(cx: &Context) {
             params.propagation_policy = Some(PropagationPolicy::Background);
             cx.api.own::<Job>().delete(name_of(&*job), &params).await?;
         }
-        for request in open.iter().filter(|request| is_marked(request)) {
-            errors.note(name_of(&**request), advance(cx, request).await);
-        }
+        open.retain(|request| is_marked(request));
+        let step = async |r: &VolumeRevert| advance(cx, r, successor(&all, r)).await;
+        errors.note_each(&open, step).await;
         errors.finish()
     })
     .await;
@@ -95,6 +104,15 @@ pub async fn run(cx: &Context) {
 
 fn is_marked(request: &VolumeRevert) -> bool {
     annotation(request, FIRST_UID).is_some()
+}
+
+/// `None` if an earlier release saw the request first.
+fn order(request: &VolumeRevert) -> Option<u128> {
+    let version = match is_marked(request) {
+        true => annotation(request, ORDER),
+        false => request.metadata.resource_version.as_deref(),
+    };
+    version?.parse().ok()
 }
 
 fn is_finished(request: &VolumeRevert) -> bool {
@@ -108,16 +126,16 @@ async fn target(cx: &Context, request: &VolumeRevert) -> anyhow::Result<Target> 
 
 /// Also records the requests that never started, and those that an earlier release ran.
 async fn mark(cx: &Context, request: &VolumeRevert) -> anyhow::Result<()> {
-    let key = if !is_marked(request) {
-        FIRST_UID
+    let annotations = if !is_marked(request) {
+        json!({ FIRST_UID: uid_of(request), ORDER: request.resource_version() })
     } else if is_finished(request) && annotation(request, RECORDED_UID) != Some(uid_of(request)) {
         target(cx, request).await?.record(cx, request).await?;
-        RECORDED_UID
+        json!({ RECORDED_UID: uid_of(request) })
     } else {
         return Ok(());
     };
     let namespace = request.namespace().unwrap_or_default();
-    let change = json!({ "metadata": { "annotations": { key: uid_of(request) } } });
+    let change = json!({ "metadata": { "annotations": annotations } });
     let requests = cx.api.within::<VolumeRevert>(&namespace);
     requests.patch(request, change).await?;
     Ok(())
@@ -132,7 +150,36 @@ fn job_selector(cx: &Context) -> String {
     format!("{},{COMPONENT}=revert", cx.config.selector())
 }
 
-async fn advance(cx: &Context, cached: &VolumeRevert) -> anyhow::Result<()> {
+/// The newest later request of the same claim that has run, or still may. `all` is oldest first.
+fn successor<'a>(all: &'a [Arc<VolumeRevert>], request: &VolumeRevert) -> Option<&'a VolumeRevert> {
+    let later = all.iter().rev().map(|other| &**other);
+    let mut later = later.take_while(|other| uid_of(*other) != uid_of(request));
+    later.find(|other| {
+        other.metadata.namespace == request.metadata.namespace
+            && other.spec.claim_name == request.spec.claim_name
+            && other.status().phase != Some(RequestPhase::Failed)
+            && !(is_marked(other) && is_copy(other))
+    })
+}
+
+/// The phase of a request that has a successor.
+fn give_way(successor: &VolumeRevert) -> Phase {
+    let name = name_of(successor);
+    match successor.status().phase {
+        Some(RequestPhase::Running | RequestPhase::Succeeded) if is_marked(successor) => {
+            Phase::Failed(format!("the newer request {name} has replaced it"))
+        }
+        _ => Phase::Pending(format!(
+            "the newer request {name} replaces it, unless that fails or is deleted"
+        )),
+    }
+}
+
+async fn advance(
+    cx: &Context,
+    cached: &VolumeRevert,
+    successor: Option<&VolumeRevert>,
+) -> anyhow::Result<()> {
     let namespace = cached.namespace().unwrap_or_default();
     let requests = cx.api.within::<VolumeRevert>(&namespace);
     let request = requests.get(name_of(cached)).await?;
@@ -162,6 +209,7 @@ async fn advance(cx: &Context, cached: &VolumeRevert) -> anyhow::Result<()> {
             Phase::Failed("its Job was deleted".into())
         }
         _ if is_late => Phase::late(&new),
+        _ if let Some(successor) = successor => give_way(successor),
         (None, None) => Phase::Pending("the claim does not exist or is not bound".into()),
         (None, Some(volume)) => {
             let started = Box::pin(start(cx, &request, &target, volume, &mut new.point)).await;
@@ -169,7 +217,9 @@ async fn advance(cx: &Context, cached: &VolumeRevert) -> anyhow::Result<()> {
         }
     };
     new.enter(phase);
-    status::write(&requests, &request, &new).await.map(drop)
+    status::write(&requests, &request, &new).await?;
+    new.announce(cx, &request, &request.spec.claim_name);
+    Ok(())
 }
 
 async fn outcome(cx: &Context, job: &Job) -> anyhow::Result<Phase> {
@@ -192,12 +242,18 @@ async fn outcome(cx: &Context, job: &Job) -> anyhow::Result<Phase> {
             .terminated?
             .message
     };
-    Ok(Phase::Failed(
-        words()
-            .unwrap_or_else(|| "its Job failed".into())
-            .trim()
-            .to_owned(),
-    ))
+    let log = words().unwrap_or_else(|| "its Job failed".into());
+    Ok(Phase::Failed(failure_text(&log)))
+}
+
+/// The error in the log of `ashlar`. Its hint names commands that only an administrator can run.
+fn failure_text(log: &str) -> String {
+    let lines = || log.lines().rev();
+    let error = lines().find_map(|line| line.strip_prefix("error: "));
+    match (error, lines().find_map(|line| line.strip_prefix("hint: "))) {
+        (Some(error), Some(hint)) => format!("{error} (for an administrator: {hint})"),
+        (error, _) => error.unwrap_or(log.trim()).to_owned(),
+    }
 }
 
 async fn start(
@@ -217,6 +273,7 @@ async fn start(
             return Ok(Phase::Pending("the restore point is chosen".into()));
         }
     };
+    cx.metadata.hold_points(vec![source.clone()]).await?;
     let mut arguments = arguments(cx, id, type_, &source)?;
     if request.spec.no_undo == Some(true) {
         arguments.push("--no-undo".into());
@@ -244,6 +301,7 @@ async fn start(
         "ownerReferences": cx.owner_references().await?,
     });
     job["metadata"]["labels"][VOLUME] = json!(id);
+    job["metadata"]["labels"][SOURCE] = json!(source);
     let pod = &mut job["spec"]["template"]["spec"];
     // A revert to a snapshot must not wait for the repository's NFS server.
     if arguments.first().is_none_or(|command| command != "backup") {
@@ -254,6 +312,11 @@ async fn start(
         }
     }
     pod["containers"][0]["args"] = json!(arguments);
+    if let Some(variables) = pod["containers"][0]["env"].as_array_mut() {
+        let namespace = request.namespace().unwrap_or_default();
+        let user = format!("VolumeRevert/{namespace}/{}", name_of(request));
+        variables.push(json!({ "name": AuditUser::VARIABLE, "value": user }));
+    }
     target
         .record(cx, request)
         .await

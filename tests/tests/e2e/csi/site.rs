@@ -268,6 +268,29 @@ impl Site {
         result
     }
 
+    /// Runs `work` while a volume is published to a node, as for a pod.
+    pub fn published(&self, volume: &str, work: impl FnOnce()) {
+        let persistent = self.api.get("persistentvolumes", volume).unwrap();
+        let volume_id = text(&persistent["spec"]["csi"]["volumeHandle"]).to_owned();
+        let publish = rpc::ControllerPublishVolumeRequest {
+            volume_id: volume_id.clone(),
+            node_id: "node-1".into(),
+            volume_capability: Some(block(Mode::SingleNodeWriter)),
+            ..Default::default()
+        };
+        let unpublish = rpc::ControllerUnpublishVolumeRequest {
+            volume_id,
+            node_id: "node-1".into(),
+            ..Default::default()
+        };
+        let mut controller = self.runtime.block_on(async { self.driver.controller() });
+        let published = controller.controller_publish_volume(publish);
+        self.runtime.block_on(published).unwrap();
+        work();
+        let unpublished = controller.controller_unpublish_volume(unpublish);
+        self.runtime.block_on(unpublished).unwrap();
+    }
+
     /// All bytes of a volume.
     pub fn read(&self, volume: &str) -> Vec<u8> {
         self.attached(volume, |nbd| {

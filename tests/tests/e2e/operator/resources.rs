@@ -94,7 +94,8 @@ pub fn a_claim_is_shown_and_reverted(world: &World) {
     request("one");
     assert!(message_in("one", "Failed").contains("already had a request"));
     request("lost");
-    assert!(message_in("lost", "Failed").contains("snapshot"));
+    let why = message_in("lost", "Failed");
+    assert!(why.contains("snapshot") && !why.contains("error:"), "{why}");
     assert_eq!(world.swap_stamp(4), 3);
 
     world.cluster.ok(&["dev", "kill", "daemon-1"]);
