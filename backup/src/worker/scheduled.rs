@@ -159,7 +159,9 @@ impl Run<'_> {
             response => response.map_err(|error| call_failure(OPERATION, &error))?,
         };
         if response.is_overwriting {
-            tracing::info!("postponing retention: a restore in place is running");
+            tracing::info!(
+                "postponing retention: a restore in place is running, or the leader is new"
+            );
             return Ok(None);
         }
         // A deleted schedule keeps its backups.

@@ -24,7 +24,7 @@ pub(crate) mod scrubs;
 pub(crate) mod sharers;
 pub(crate) mod ticket_issuer;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
@@ -68,6 +68,7 @@ pub(crate) struct LeaderState {
     /// The last listing of the default repository, and when it arrived.
     pub backup_list: Mutex<Option<(Instant, BackupRunResult)>>,
     refused_schedules: Mutex<BTreeMap<String, String>>,
+    unscheduled: Mutex<BTreeSet<VolumeId>>,
     pub hints: Hints,
 }
 
@@ -96,6 +97,11 @@ impl LeaderState {
     /// The class schedules that could not be created, by name, with the reasons.
     pub fn refused_schedules(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
         (self.refused_schedules.lock()).unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The volumes that have lost their class's backup schedule, and may still have its snapshot.
+    pub fn unscheduled(&self) -> MutexGuard<'_, BTreeSet<VolumeId>> {
+        (self.unscheduled.lock()).unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn is_disk_alive(&self, state: &State, disk: DiskId) -> bool {

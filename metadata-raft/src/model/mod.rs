@@ -29,7 +29,7 @@ mod pool_settings;
 mod rebuilt;
 pub mod recovery;
 mod refusal;
-mod retention;
+pub(crate) mod retention;
 mod schedule;
 mod scrub;
 mod snapshot;

@@ -2,16 +2,19 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_proto::ids::{DiskId, ReplicaState, VolumeId};
+use ashlar_proto::ids::{DiskId, ReplicaState, SnapshotId, VolumeId};
 
-use super::events::{About, Kind, Observation};
-use super::{Action, ChangeReplicas, Mutation, Operation, Outcome, State};
+use super::events::{About, Kind, Observation, abridged};
+use super::{Action, ChangeReplicas, Mutation, Operation, Outcome, Schedule, State};
 
 /// An action's name, and the words before `of VOLUME on DISK`.
 type ReplicaAction = (&'static str, &'static str);
 
 /// The leader may not know yet that the replica's node has died.
 const REBUILD_STARTED: ReplicaAction = ("RebuildStarted", "ordered a rebuild of the replica");
+
+/// Volumes by which one event of expired snapshots is found.
+const EXPIRED_VOLUMES_MAX: usize = 64;
 
 /// Describes a command that is about to be applied to `state`. Most commands need no entry.
 pub(crate) fn describe(state: &State, mutation: &Mutation, unix_ms: u64) -> Vec<Observation> {
@@ -35,6 +38,28 @@ pub(crate) fn describe(state: &State, mutation: &Mutation, unix_ms: u64) -> Vec<
         }
         Mutation::Action(_) => Vec::new(),
     }
+}
+
+/// Describes a deletion by retention, which the command does not tell from a user's.
+pub(crate) fn expired(
+    state: &State,
+    schedule: &Schedule,
+    ids: &[SnapshotId],
+    unix_ms: u64,
+) -> Observation {
+    let found = Vec::from_iter(ids.iter().filter_map(|id| state.snapshots().get(*id)));
+    let volumes = BTreeSet::from_iter(found.iter().map(|snapshot| snapshot.volume));
+    let about = (volumes.into_iter().take(EXPIRED_VOLUMES_MAX))
+        .fold(About::default(), |about, id| about.volume(state, id));
+    let names = Vec::from_iter(found.iter().map(|s| s.name.as_str())).join(", ");
+    let sentence = match found.len() {
+        1 => format!("deleted the expired snapshot {names}"),
+        count => format!("deleted {count} expired snapshots: {names}"),
+    };
+    let object = format!("schedule {}", schedule.name);
+    let mut seen = Words { state, unix_ms }.action("SnapshotsExpired", object, about);
+    seen.topic.set_fingerprint(crc32c::crc32c(names.as_bytes()));
+    seen.saying(&abridged(&sentence))
 }
 
 fn describe_released(words: &Words<'_>, operation: &Operation) -> Vec<Observation> {

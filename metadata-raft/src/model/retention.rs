@@ -4,17 +4,26 @@
 //! - The ages of a schedule are stored only while it exists and has some.
 //! - The snapshots of a volume that is gone, or no longer selected, expire as if the schedule still
 //!   took others. So a deleted volume can be recovered for as long as a deleted file.
-//! - At a volume's snapshot space limit they age too, so that retention by age frees the space. A run
-//!   then deletes only the oldest, because an outage may have expired many.
+//! - At a volume's snapshot space limit they age too, so that retention frees the space. A run then
+//!   deletes only the oldest, because an outage may have expired many.
 //! - No command calls [`State::retention`], because it parses the cron expression.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_proto::ids::{SnapshotId, VolumeId};
 use ashlar_proto::unstable::retention::{self, KeepFor, Point, Rule};
 
 use super::{Schedule, ScheduleId, Snapshot, SnapshotState, State};
 use crate::cron::Times;
+
+/// What the leader knows at the end of a run.
+#[derive(Default)]
+pub(crate) struct AfterRun {
+    /// The volumes that S13 has left out.
+    pub at_limit: Vec<VolumeId>,
+    /// The points that requests have chosen (RP6).
+    pub held: BTreeSet<[u8; 16]>,
+}
 
 impl State {
     pub(crate) fn keep_for(&self, schedule: ScheduleId) -> KeepFor {
@@ -41,14 +50,14 @@ impl State {
     }
 
     /// The snapshots to delete at the end of a run, by the rule of that moment. The count of the
-    /// run's start must not meet the ages of its end. `at_limit`: the volumes that S13 has left out.
+    /// run's start must not meet the ages of its end.
     pub(crate) fn outdated_after_run(
         &self,
         schedule: ScheduleId,
-        at_limit: &[VolumeId],
+        run: &AfterRun,
     ) -> Vec<SnapshotId> {
         let current = self.schedules().by_id(schedule).filter(|s| !s.paused);
-        current.map_or_else(Vec::new, |schedule| self.outdated(schedule, at_limit))
+        current.map_or_else(Vec::new, |schedule| self.outdated(schedule, run))
     }
 
     /// The count for a backup worker that knows no ages. It must delete nothing that they keep.
@@ -60,20 +69,20 @@ impl State {
 
     /// The snapshots that a schedule's newest run is to delete, once it has taken its own.
     pub fn outdated_snapshots(&self, schedule: &Schedule) -> Vec<SnapshotId> {
-        self.outdated(schedule, &[])
+        self.outdated(schedule, &AfterRun::default())
     }
 
-    fn outdated(&self, schedule: &Schedule, at_limit: &[VolumeId]) -> Vec<SnapshotId> {
+    fn outdated(&self, schedule: &Schedule, run: &AfterRun) -> Vec<SnapshotId> {
         let mut taken = BTreeMap::<VolumeId, Vec<&Snapshot>>::new();
         for snapshot in self.snapshots.iter().filter(|s| schedule.took(s)) {
             taken.entry(snapshot.volume).or_default().push(snapshot);
         }
         let rule = self.retention(schedule);
-        let of_volume = |(volume, mut snapshots): (VolumeId, Vec<&Snapshot>)| {
+        let of_volume = |mut snapshots: Vec<&Snapshot>| {
             snapshots.sort_by_key(|s| s.number);
-            self.outdated_of_volume(schedule, rule, &snapshots, at_limit.contains(&volume))
+            self.outdated_of_volume(schedule, rule, &snapshots, run)
         };
-        taken.into_iter().flat_map(of_volume).collect()
+        taken.into_values().flat_map(of_volume).collect()
     }
 
     fn outdated_of_volume(
@@ -81,14 +90,18 @@ impl State {
         schedule: &Schedule,
         mut rule: Rule,
         snapshots: &[&Snapshot],
-        is_at_limit: bool,
+        run: &AfterRun,
     ) -> Vec<SnapshotId> {
         let Some(newest) = snapshots.last() else {
             return Vec::new();
         };
         let (volume, mut idle_ms) = (self.volume(newest.volume), 0);
         let is_selected = volume.is_some_and(|v| schedule.target.selects(v));
-        if !is_selected {
+        let is_at_limit = run.at_limit.contains(&newest.volume);
+        if is_at_limit {
+            let is_recent = |s: &&&Snapshot| schedule.runs_since(s) < u64::from(rule.keep);
+            rule.keep = snapshots.iter().filter(is_recent).count().max(1) as u32;
+        } else if !is_selected {
             // One less at most: many runs may have failed, and deleted nothing of other volumes.
             let counted = &snapshots[snapshots.len().saturating_sub(rule.keep as usize)..];
             if (counted.first()).is_some_and(|s| schedule.runs_since(s) >= u64::from(rule.keep)) {
@@ -108,6 +121,7 @@ impl State {
         let is_in_use = |s: &Snapshot| {
             volume.is_some_and(|v| v.reverting == Some(s.id))
                 || self.is_undo_of_lock(s.volume, s.id)
+                || run.held.contains(&s.id.0)
         };
         let points = Vec::from_iter(snapshots.iter().map(|s| Point {
             taken_unix_ms: s.created_unix_ms,

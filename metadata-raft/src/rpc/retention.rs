@@ -1,21 +1,26 @@
 //! The service `Schedules`: retention by age, and changes of a volume's class schedules.
 
-use ashlar_proto::backup_request::SOURCE_LABEL;
-use std::time::Instant;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
+use ashlar_proto::backup_request::SOURCE_LABEL;
 use ashlar_proto::class_schedule::{BACKUP_LABEL, SNAPSHOT_LABEL};
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::claims::OWNER_LABEL;
 use ashlar_proto::unstable::control;
 use ashlar_proto::unstable::retention::KeepFor;
 use ashlar_proto::unstable::settings::RESTORED_FROM;
 use tonic::Status;
 
-use super::schedules;
 use super::volume::modify;
+use super::{convert, schedules};
 use crate::consensus::fault::{Fault, refusal_status};
 use crate::context::Context;
 use crate::model::lock::Before;
 use crate::model::{Changes, Feature};
+
+/// The time in which the operator names its holds to a new leader.
+const HOLDS_KNOWN_AFTER: Duration = Duration::from_secs(30);
 
 pub(crate) async fn create_schedule(
     cx: &Context,
@@ -62,7 +67,14 @@ pub(crate) async fn modify_volume(
     }
     let subject = "a change of a volume's schedule";
     (cx.consensus.state().require(Feature::Retention, subject)).map_err(refusal_status)?;
-    modify::modify(cx, base, changes).await
+    let id = convert::volume_id(&base.volume_id)?;
+    let ends_backups = changes.backup_schedule.as_deref() == Some("")
+        && (cx.consensus.state().volume(id)).is_some_and(|v| v.labels.contains_key(BACKUP_LABEL));
+    let modified = modify::modify(cx, base, changes).await?;
+    if ends_backups {
+        cx.leader.unscheduled().insert(id);
+    }
+    Ok(modified)
 }
 
 pub(crate) async fn list_retentions(
@@ -91,12 +103,24 @@ pub(crate) async fn list_retentions(
     let restoring = state.volumes().filter(|v| v.is_restoring());
     let sources = restoring.flat_map(|v| [SOURCE_LABEL, RESTORED_FROM].map(|l| v.labels.get(l)));
     let sources = sources.filter_map(|id| uuid::Uuid::parse_str(id?).ok());
-    let held = cx.leader.held_points.ids(Instant::now()).into_iter();
+    let held = held_points(cx);
+    // Either makes a worker delete nothing.
+    let is_overwriting = is_overwriting || held.is_none();
+    let held = held.into_iter().flatten();
     Ok(control::ListRetentionsResponse {
         retentions: retentions.collect(),
         backups_in_use: sources.map(Vec::from).chain(held.map(Vec::from)).collect(),
         is_overwriting,
     })
+}
+
+/// The points that retention spares (RP6). `None` while an operator may have others.
+pub(crate) fn held_points(cx: &Context) -> Option<BTreeSet<[u8; 16]>> {
+    let now = Instant::now();
+    let is_new = cx.leader.liveness().led_for(now) < HOLDS_KNOWN_AFTER;
+    let state = cx.consensus.state();
+    let may_lack = is_new && state.volumes().any(|v| v.labels.contains_key(OWNER_LABEL));
+    (!may_lack).then(|| cx.leader.held_points.ids(now))
 }
 
 pub(crate) async fn hold_points(

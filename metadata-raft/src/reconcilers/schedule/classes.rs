@@ -5,16 +5,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_proto::backup_request::DEFAULT_REPOSITORY;
+use ashlar_proto::access::BACKUP_SNAPSHOT_LABEL as BASE_LABEL;
+use ashlar_proto::backup_request::{DEFAULT_REPOSITORY, MARKER};
 use ashlar_proto::class_schedule::{BACKUP_LABEL, LABELS};
+use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::unstable::retention::{ClassRule, KeepFor};
 
 use crate::consensus::fault::Fault;
 use crate::consensus::role::leads;
 use crate::context::Context;
-use crate::model::{Feature, Schedule, State, Target, validate};
+use crate::model::{Feature, RequestKey, Schedule, State, Target, Volume, validate};
 use crate::rpc::schedules::{create, delete_schedule};
+use crate::rpc::snapshot::delete_snapshots;
 
 /// Pause between rounds.
 const PERIOD: Duration = Duration::from_secs(5);
@@ -32,6 +35,7 @@ pub(crate) async fn run(cx: Arc<Context>) {
             };
             let _ = delete_schedule(&cx, request).await;
         }
+        delete_unused_bases(&cx).await;
         let mut refused = BTreeMap::new();
         for (request, keep_for) in missing {
             let name = request.name.clone();
@@ -50,7 +54,47 @@ pub(crate) async fn run(cx: Arc<Context>) {
         }
         if !cx.consensus.is_leader() {
             cx.leader.refused_schedules().clear();
+            cx.leader.unscheduled().clear();
         }
+    }
+}
+
+/// Deletes the snapshot that a volume kept for its next scheduled backup, if there will be none.
+/// The claim's owner can neither see nor delete it.
+async fn delete_unused_bases(cx: &Context) {
+    let volumes = cx.leader.unscheduled().clone();
+    for id in volumes {
+        if cx.leader.backup_runs().includes(&id.0) {
+            continue;
+        }
+        let request = pb::DeleteSnapshotsRequest {
+            request_id: RequestKey::generate().0.to_vec(),
+            snapshot_ids: unused_bases(&cx.consensus.state(), id),
+        };
+        if request.snapshot_ids.is_empty() || delete_snapshots(cx, request).await.is_ok() {
+            cx.leader.unscheduled().remove(&id);
+        }
+    }
+}
+
+fn unused_bases(state: &State, id: VolumeId) -> Vec<Vec<u8>> {
+    let is_unscheduled = |volume: &Volume| {
+        let mut schedules = state.schedules().iter();
+        !volume.hidden
+            && !volume.labels.contains_key(BACKUP_LABEL)
+            && !schedules.any(|s| s.backup.is_some() && s.target.selects(volume))
+    };
+    if !state.volume(id).is_some_and(|v| is_unscheduled(v)) {
+        return Vec::new();
+    }
+    let own = (state.snapshots().iter()).filter(|s| s.volume == id && s.is_shown());
+    let mut bases = Vec::from_iter(own.filter_map(|s| Some((s.labels.get(BASE_LABEL)?, s.id))));
+    // The marker is on the snapshot of a VolumeSnapshot's backup.
+    bases.retain(|(repository, _)| *repository != MARKER);
+    // The leader cannot tell which of several repositories is the schedule's.
+    match bases.windows(2).all(|pair| pair[0].0 == pair[1].0) {
+        true => bases.iter().map(|(_, id)| id.to_vec()).collect(),
+        false => Vec::new(),
     }
 }
 

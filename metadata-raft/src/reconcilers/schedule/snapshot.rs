@@ -14,9 +14,12 @@ use ashlar_proto::unstable::unresponsive;
 use tonic::Code;
 
 use super::selection::select;
+use crate::clock::unix_ms;
 use crate::consensus::fault::Fault;
 use crate::context::Context;
-use crate::model::{RequestKey, Schedule, Target, validate};
+use crate::model::retention::AfterRun;
+use crate::model::{RequestKey, Schedule, Target, notable, validate};
+use crate::rpc::retention::held_points;
 use crate::rpc::schedules::ended_before;
 use crate::rpc::snapshot::{create_snapshots, delete_snapshots};
 use crate::workflows::freeze;
@@ -68,7 +71,7 @@ async fn snapshots(
         None if !volumes.is_empty() => take(cx, request, &mut at_limit).await?.map_or(Ok(()), Err),
         before => before.unwrap_or(Ok(())),
     };
-    retain(cx, schedule, &at_limit).await?;
+    retain(cx, schedule, at_limit).await?;
     outcome
 }
 
@@ -120,16 +123,20 @@ async fn take(
 }
 
 /// Deletes the schedule's expired snapshots.
-async fn retain(cx: &Context, schedule: &Schedule, at_limit: &[VolumeId]) -> Result<(), String> {
-    let mut outdated = (cx.consensus.state()).outdated_after_run(schedule.id, at_limit);
-    let held = cx.leader.held_points.ids(Instant::now());
-    outdated.retain(|id| !held.contains(&id.0));
+async fn retain(cx: &Context, schedule: &Schedule, at_limit: Vec<VolumeId>) -> Result<(), String> {
+    let Some(held) = held_points(cx) else {
+        return Ok(());
+    };
+    let run = AfterRun { at_limit, held };
+    let outdated = (cx.consensus.state()).outdated_after_run(schedule.id, &run);
     for part in outdated.chunks(validate::BATCH_MAX) {
+        let seen = notable::expired(&cx.consensus.state(), schedule, part, unix_ms());
         let request = pb::DeleteSnapshotsRequest {
             request_id: RequestKey::generate().0.to_vec(),
             snapshot_ids: part.iter().map(|s| s.to_vec()).collect(),
         };
         delete_snapshots(cx, request).await.map_err(describe)?;
+        cx.consensus.outbox().add(seen);
     }
     Ok(())
 }

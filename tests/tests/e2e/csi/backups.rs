@@ -221,7 +221,7 @@ fn a_storage_class_schedules_snapshots_and_backups() {
         ("snapshotSchedule", "* * * * *"),
         ("csi.storage.k8s.io/pvc/namespace", "shop"),
     ];
-    site.create(&create("pvc-1", SIZE, &class)).unwrap();
+    let volume = site.create(&create("pvc-1", SIZE, &class)).unwrap();
     site.attached("pvc-1", |nbd| nbd.write_stamp(5, 1).unwrap());
     let written = site.backups(&s3).len();
     let backup = wait_until("a backup after the write", LIMIT, || {
@@ -236,6 +236,8 @@ fn a_storage_class_schedules_snapshots_and_backups() {
                 .all(|s| s["succeeded_unix_ms"].as_u64() > Some(0)),
         "{schedules:?}"
     );
+    let table = site.cluster.ok(&["schedule", "list"]);
+    assert!(table.contains("claims of shop"), "{table}");
 
     // Deleting a VolumeSnapshot that refers to a scheduled backup leaves the backup to its schedule.
     let handle = format!("backup-{}", backup["id"].as_str().unwrap());
@@ -247,6 +249,30 @@ fn a_storage_class_schedules_snapshots_and_backups() {
         .unwrap();
     site.create(&restore("pvc-2", SIZE, &handle)).unwrap();
     site.attached("pvc-2", |nbd| assert_eq!(nbd.read_stamp(5).unwrap(), 1));
+
+    // The snapshot for the next backup goes with the schedule, and the others stay.
+    let counts = || {
+        let all = site.cluster.json(&["snapshot", "list", "pvc-1"]);
+        ["backup-", "class-snapshot-"].map(|prefix| {
+            let names = all.as_array().unwrap().iter().map(|s| &s["name"]);
+            (names.filter(|name| name.as_str().unwrap().starts_with(prefix))).count()
+        })
+    };
+    assert_ne!(counts()[0], 0);
+    let request = rpc::ControllerModifyVolumeRequest {
+        volume_id: volume.volume_id,
+        mutable_parameters: [("backupSchedule".to_owned(), "none".to_owned())].into(),
+        ..Default::default()
+    };
+    site.retry(async |d| {
+        let mut controller = d.controller();
+        controller.controller_modify_volume(request.clone()).await
+    })
+    .unwrap();
+    wait_until("the end of the base", LIMIT, || {
+        (counts()[0] == 0).then_some(())
+    });
+    assert_ne!(counts()[1], 0);
 }
 
 #[test]

@@ -4,6 +4,7 @@ use RefusalCode::{AlreadyExists, InvalidArgument, NotFound};
 
 use super::snapshots;
 use super::*;
+use crate::model::retention::AfterRun;
 use crate::model::{BackupTarget, Outcome, Run, Schedule, ScheduleId, Target, UpdateSchedule};
 
 const DAY_MS: u64 = 86_400_000;
@@ -142,7 +143,7 @@ fn a_run_deletes_by_the_rule_of_its_end() {
         let mut m = with_ages();
         assert_eq!(m.state.count_for_older_worker(id), u32::MAX);
         m.ok(change);
-        assert_eq!(m.state.outdated_after_run(id, &[]), []);
+        assert_eq!(m.state.outdated_after_run(id, &AfterRun::default()), []);
         assert_eq!(m.state.count_for_older_worker(id), count);
     }
 }
@@ -173,21 +174,33 @@ fn by_age_only_a_deleted_volume_loses_its_last_snapshot() {
     }
 }
 
+fn at_limit(held: &[u8]) -> AfterRun {
+    AfterRun {
+        at_limit: vec![VOLUME],
+        held: held.iter().map(|n| snapshots::snapshot_id(*n).0).collect(),
+    }
+}
+
 #[test]
 fn snapshots_age_at_the_space_limit_but_not_while_runs_fail_otherwise() {
-    for (at_limit, expected) in [(&[VOLUME][..], [3, 2, 1, 1, 1]), (&[], [4; 5])] {
-        let mut m = with_ages();
-        let left = [6, 7, 8, 9, 10].map(|day| {
-            m.ok(run(day * DAY_MS, Outcome::Running));
-            let outdated = m.state.outdated_after_run(schedule("nightly").id, at_limit);
-            m.ok(Operation::DeleteSnapshots(outdated));
-            m.state.snapshots().iter().filter(|s| s.is_shown()).count()
-        });
-        assert_eq!(left, expected);
-        let after_outage = m
-            .state
-            .outdated_after_run(schedule("nightly").id, &[VOLUME]);
-        assert_eq!(after_outage.len(), usize::from(at_limit.is_empty()));
+    for (after, expected) in [
+        (at_limit(&[]), [3, 2, 1, 1, 1]),
+        // The oldest is held, and does not hold up the others.
+        (at_limit(&[2]), [4, 3, 2, 2, 2]),
+        (AfterRun::default(), [4; 5]),
+    ] {
+        for mut m in [with_ages(), with_runs(4, 5)] {
+            let id = schedule("nightly").id;
+            let left = [6, 7, 8, 9, 10].map(|day| {
+                m.ok(run(day * DAY_MS, Outcome::Running));
+                let outdated = m.state.outdated_after_run(id, &after);
+                m.ok(Operation::DeleteSnapshots(outdated));
+                m.state.snapshots().iter().filter(|s| s.is_shown()).count()
+            });
+            assert_eq!(left, expected);
+            let after_outage = m.state.outdated_after_run(id, &at_limit(&[2]));
+            assert!(after_outage.len() <= usize::from(after.at_limit.is_empty()));
+        }
     }
 }
 
