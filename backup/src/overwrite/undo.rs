@@ -9,7 +9,7 @@ use ashlar_platform::os::random::request_id;
 use ashlar_proto::ids::{SnapshotId, VolumeId};
 use ashlar_proto::labels::UNDO;
 use ashlar_proto::rpc::metadata as pb;
-use ashlar_proto::unstable::lock::UNDO_OF_OWNER;
+use ashlar_proto::unstable::lock::{LEVEL, UNDO_OF_OWNER};
 use ashlar_proto::unstable::unresponsive::{BUSY_WAIT, is_busy};
 use nbd_client::revert::Revert;
 use nbd_client::unstable::revert_locked;
@@ -50,12 +50,14 @@ pub(super) async fn take(
     volume: &pb::Volume,
     source: &[u8],
 ) -> Result<pb::Snapshot> {
+    let has_owner = cluster.feature_level().await? >= LEVEL;
+    let value = if has_owner { UNDO_OF_OWNER } else { "true" };
     let request = pb::CreateSnapshotsRequest {
         request_id: request_id(),
         items: vec![pb::CreateSnapshotItem {
             name: format!("undo-{}", Uuid::now_v7()),
             volume_id: volume.volume_id.clone(),
-            labels: [(UNDO.to_owned(), UNDO_OF_OWNER.to_owned())].into(),
+            labels: [(UNDO.to_owned(), value.to_owned())].into(),
         }],
         ..Default::default()
     };
@@ -91,7 +93,14 @@ pub(super) async fn release(cluster: &Cluster, undo: Option<&pb::Snapshot>) {
     let Some(undo) = undo else { return };
     let deleted = match cluster.volume(&undo.volume_id).await {
         Ok(volume) if volume.reverting.is_some() => return,
-        Ok(_) => delete(cluster, vec![undo.snapshot_id.clone()]).await,
+        Ok(volume) => {
+            // The end of a lock has deleted it (O2).
+            let is_gone = |all: Vec<_>| all.iter().all(|other| id(other) != id(undo));
+            if list(cluster, &volume).await.is_ok_and(is_gone) {
+                return;
+            }
+            delete(cluster, vec![undo.snapshot_id.clone()]).await
+        }
         Err(error) => Err(error),
     };
     if let Err(error) = deleted {

@@ -7,6 +7,7 @@ use ashlar_backup::repository::storage;
 use ashlar_platform::input::labels::Labels;
 use ashlar_platform::input::url;
 use ashlar_platform::random::request_id;
+use ashlar_proto::class_schedule::LABELS;
 use ashlar_proto::rpc::metadata as pb;
 use ashlar_proto::unstable::control::schedules_client::SchedulesClient;
 use ashlar_proto::unstable::control::{self, ListRetentionsRequest};
@@ -230,8 +231,17 @@ impl ScheduleView {
         match (&self.volume, &self.volume_id) {
             (Some(name), _) => name.clone(),
             (None, Some(id)) => format!("{id} (deleted)"),
+            (None, None) if let Some(namespace) = self.class_namespace() => {
+                format!("claims of {namespace} with this schedule")
+            }
             (None, None) => output::labels(&self.labels),
         }
+    }
+
+    fn class_namespace(&self) -> Option<&str> {
+        let value = LABELS.iter().find_map(|label| self.labels.get(*label))?;
+        let namespace = retention::ClassRule::parse(value)?.namespace;
+        (self.labels.len() == 1 && !namespace.is_empty()).then_some(namespace)
     }
 
     fn kept(&self) -> String {

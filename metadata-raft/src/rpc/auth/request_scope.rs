@@ -118,8 +118,8 @@ impl<'a> Scope<'a> {
 }
 
 impl Object<'_> {
-    /// Whether the request changes nothing. Attach-only nodes repeat their registration, and a
-    /// waiting drain its request.
+    /// Whether the request changes nothing. Attach-only nodes repeat their registration, a waiting
+    /// drain repeats its request, and a lookup of backups only reads.
     pub fn is_known(&self, state: &State) -> bool {
         match *self {
             Self::Registration(r) if r.node_id.is_empty() => {
@@ -129,6 +129,10 @@ impl Object<'_> {
                 r.departure() == pb::Departure::Draining
                     && state.departures().get(&r.node_name) == Some(&Departure::Draining)
             }
+            Self::Backup(Some(r)) => matches!(
+                r.action(),
+                pb::BackupAction::Find | pb::BackupAction::List | pb::BackupAction::History
+            ),
             _ => false,
         }
     }

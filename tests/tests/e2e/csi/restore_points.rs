@@ -7,7 +7,7 @@ use std::process::Output;
 use std::time::Duration;
 
 use ashlar_tests::e2e::csi::create;
-use ashlar_tests::e2e::{Helper, Kubernetes, have, wait_until};
+use ashlar_tests::e2e::{Helper, Kubernetes, binary, have, wait_until};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -148,8 +148,14 @@ impl World {
         for pod in api.all("pods") {
             let is_job = pod["metadata"]["ownerReferences"][0]["kind"] == "Job";
             if is_job && pod["status"]["phase"] == "Pending" {
-                let arguments = pod["spec"]["containers"][0]["args"].as_array().unwrap();
-                cluster.ok(&Vec::from_iter(arguments.iter().map(text)));
+                let container = &pod["spec"]["containers"][0];
+                let user = container["env"].as_array().unwrap().last().unwrap();
+                let mut command = cluster.command(&binary("ashlar"));
+                command.arg("--dir").arg(cluster.dir());
+                command.args(container["args"].as_array().unwrap().iter().map(text));
+                command.env(text(&user["name"]), text(&user["value"]));
+                let output = command.output().unwrap();
+                assert!(output.status.success(), "{output:?}");
                 let path = format!("{}/status", text(&pod["metadata"]["name"]));
                 let ended = json!({ "status": { "phase": "Succeeded" } });
                 api.patch("pods", &path, &ended);
@@ -251,6 +257,7 @@ fn a_user_gets_back_the_data_of_the_namespace_and_no_other() {
     let points = all_points_are_listed(&world, &volume);
     world.a_restart_writes_nothing();
     a_claim_is_forked_and_reverted(&world, &points);
+    only_the_newest_revert_runs(&world, &points, &volume);
     bad_requests_change_nothing(&world, &points);
     a_stalled_fork_is_retried_or_fails(&world, &volume);
     a_deleted_claim_is_forked(&world, &points);
@@ -264,12 +271,21 @@ fn retention_spares_the_points_of_unfinished_requests() {
     let (volume, cluster) = (world.bound_claim("shop/db"), &world.site.cluster);
     world.set_stamp("shop/db", 1);
     world.site.class("late", "WaitForFirstConsumer", &json!({}));
-    let names = ["volumeforks", "volumereverts", "unused"];
+    let names = [
+        "forked",
+        "reverted",
+        "forked-backup",
+        "unused",
+        "unused-backup",
+    ];
+    let url = format!("file://{}/repository", world.directory.path().display());
     for name in names {
-        let cron = "--cron=* * * * *";
-        cluster.ok(&[
-            "schedule", "create", name, cron, "--keep=1", "--volume", &volume,
-        ]);
+        let mut line = vec!["schedule", "create", name, "--cron=* * * * *", "--keep=1"];
+        line.extend(["--volume", &volume]);
+        if name.ends_with("backup") {
+            line.extend(["--backup-to", &url]);
+        }
+        cluster.ok(&line);
     }
     let after_run = |name: &str, runs: u64| {
         wait_until(&format!("run {runs} of {name}"), LIMIT, || {
@@ -278,10 +294,14 @@ fn retention_spares_the_points_of_unfinished_requests() {
         });
     };
     let ready = |name: &str| {
-        let all = cluster.json(&["snapshot", "list", &volume]);
-        let own = all.as_array().unwrap().iter();
-        let own =
-            own.filter(|s| s["state"] == "ready" && s["labels"]["ashlar.io/schedule"] == name);
+        let all = match name.ends_with("backup") {
+            true => cluster.json(&["backup", "list", "--from", &url]),
+            false => cluster.json(&["snapshot", "list", &volume]),
+        };
+        let own = all.as_array().unwrap().iter().filter(|s| {
+            s["schedule"] == name
+                || (s["state"] == "ready" && s["labels"]["ashlar.io/schedule"] == name)
+        });
         Vec::from_iter(own.map(|snapshot| snapshot["id"].clone()))
     };
     let points = names.map(|name| {
@@ -289,15 +309,19 @@ fn retention_spares_the_points_of_unfinished_requests() {
         cluster.ok(&["schedule", "pause", name]);
         json!({ "claimName": "db", "point": ready(name).pop() })
     });
-    // The fork waits for a pod, and nothing runs the revert's Job.
-    let mut fork = points[0].clone();
-    fork["storageClassName"] = json!("late");
-    world.submit("VolumeFork", "shop/a", &fork).unwrap();
-    world.submit("VolumeRevert", "shop/a", &points[1]).unwrap();
-    for kind in &names[..2] {
+    // The forks wait for a pod, and nothing runs the revert's Job.
+    for (index, kind) in ["VolumeFork", "VolumeRevert", "VolumeFork"]
+        .iter()
+        .enumerate()
+    {
+        let (name, mut spec) = (names[index], points[index].clone());
+        if *kind == "VolumeFork" {
+            spec["storageClassName"] = json!("late");
+        }
+        world.submit(kind, &format!("shop/{name}"), &spec).unwrap();
         wait_until("the request's start", LIMIT, || {
-            let request = world.site.api.get(&format!("shop/{kind}"), "a")?;
-            (request["status"]["phase"] == "Running").then_some(())
+            let collection = format!("shop/{}s", kind.to_lowercase());
+            (world.site.api.get(&collection, name)?["status"]["phase"] == "Running").then_some(())
         });
     }
     let runs = names.map(|name| {
@@ -308,8 +332,12 @@ fn retention_spares_the_points_of_unfinished_requests() {
     for (index, name) in names.into_iter().enumerate() {
         after_run(name, runs[index]["runs"].as_u64().unwrap() + 1);
         let is_kept = ready(name).contains(&points[index]["point"]);
-        assert_eq!(is_kept, name != "unused", "{name}");
+        assert_eq!(is_kept, !name.starts_with("unused"), "{name}");
     }
+    wait_until("the deletion's event", LIMIT, || {
+        let events = cluster.ok(&["events", "--volume", &volume]);
+        (events.contains("deleted the expired snapshot unused-")).then_some(())
+    });
 }
 
 fn all_points_are_listed(world: &World, volume: &str) -> Points {
@@ -377,6 +405,51 @@ fn a_claim_is_forked_and_reverted(world: &World, points: &Points) {
     fs::rename(&aside, &repository).unwrap();
 }
 
+fn only_the_newest_revert_runs(world: &World, points: &Points, volume: &str) {
+    let (api, kind) = (&world.site.api, "VolumeRevert");
+    let says = |name: &str, part: &str| {
+        wait_until(&format!("{name} says {part}"), LIMIT, || {
+            let request = api.get("shop/volumereverts", name)?;
+            (request["status"]["message"].as_str()?.contains(part)).then_some(())
+        });
+    };
+    world.set_stamp("shop/db", 5);
+    world.site.published(volume, || {
+        for (name, point) in [("shop/x9", &points.old), ("shop/x2", &points.new)] {
+            world.submit(kind, name, &by("point", point)).unwrap();
+        }
+        says("x9", "x2 replaces it");
+        // A request that cannot run replaces none.
+        let early = json!({ "claimName": "db", "time": "2020-01-01T00:00:00Z" });
+        world.refused(&[(kind, "shop/x3", early, "at or before")]);
+        says("x2", "stop its pods");
+    });
+    world.phase(kind, "shop/x2", &["Succeeded"]);
+    world.phase(kind, "shop/x9", &["Failed"]);
+    assert_eq!(world.stamp("shop/db"), 3);
+
+    let restored = format!(
+        "db has the data of the snapshot of {}",
+        text(&points.new["time"])
+    );
+    wait_until("the user's Events", LIMIT, || {
+        let line = "get events --field-selector=involvedObject.name=";
+        let [first, second] = ["x9", "x2"].map(|n| world.as_user("shop", &format!("{line}{n}")));
+        (first.ok()?.contains("x2 has replaced it") && second.ok()?.contains(&restored))
+            .then_some(())
+    });
+    let events = world.site.cluster.ok(&["events"]);
+    for part in [
+        "VolumeRevert/shop/x2 (",
+        "for claim shop/first as a clone of snapshot old",
+    ] {
+        assert!(events.contains(part), "{part}: {events}");
+    }
+    for noise in ["requested the list of", "snapshot undo-"] {
+        assert!(!events.contains(noise), "{events}");
+    }
+}
+
 fn bad_requests_change_nothing(world: &World, points: &Points) {
     let at = |time: &str| json!({ "claimName": "db", "time": time });
     let mut foreign = by("point", &points.old);
@@ -386,19 +459,22 @@ fn bad_requests_change_nothing(world: &World, points: &Points) {
     let mut encrypted = foreign.clone();
     encrypted["storageClassName"] = json!("secret");
     (world.site).class("secret", "Immediate", &json!({ "encryption": "luks2" }));
+    let typo = json!({ "claimName": "bd", "time": points.new["time"] });
     let (fork, revert, none) = ("VolumeFork", "VolumeRevert", "no such");
     world.refused(&[
         (fork, "blog/a", by("point", &points.old), none),
         (fork, "blog/b", by("point", &points.backup), none),
         (fork, "blog/c", by("time", &points.new), "at or before"),
+        (fork, "shop/typo", typo, "no claim bd is bound"),
         (revert, "blog/a", by("point", &points.old), none),
         (revert, "blog/b", by("backupId", &points.backup), none),
         (
-            revert,
+            fork,
             "shop/early",
             at("2020-01-01T00:00:00+02:00"),
             "at or before",
         ),
+        (fork, "shop/never", at("2020-02-31T00:00:00Z"), "is invalid"),
         (
             revert,
             "shop/late",
@@ -415,6 +491,8 @@ fn bad_requests_change_nothing(world: &World, points: &Points) {
         let error = world.submit(kind, "shop/invalid", spec).unwrap_err();
         assert!(error.contains("is invalid"), "{error}");
     }
+    let error = world.submit(fork, "shop/invalid", &at("2020-01-01T00:00:00"));
+    assert!(error.unwrap_err().contains("seconds and a zone"));
     assert_eq!(world.stamp("shop/db"), 3);
 
     // The annotation alone gives a claim neither data nor an empty volume.
@@ -506,7 +584,7 @@ fn a_namesake_inherits_only_by_permission(world: &World, points: &Points, volume
     let (fork, revert) = ("VolumeFork", "VolumeRevert");
     world.refused(&[
         (fork, "shop/a", by("point", &points.old), "no such"),
-        (fork, "shop/b", by("time", &points.new), "at or before"),
+        (fork, "shop/b", by("time", &points.new), "inherit"),
         (revert, "shop/c", by("point", &points.backup), "no such"),
         (revert, "shop/e", by("backupId", &points.backup), "inherit"),
     ]);

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - Requests with different values have different fingerprints, so that they do not fold (E3).
-//! - A sentence has names and settings, but no ids, keys, tickets or credentials.
+//! - A sentence has names and settings, but no keys, tickets or credentials, and no id but a backup's.
 //! - Earlier values are those at the request's arrival.
 
 mod cluster;

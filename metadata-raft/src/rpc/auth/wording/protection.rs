@@ -179,7 +179,9 @@ fn update_schedule(request: &pb::UpdateScheduleRequest, names: Names<'_>) -> Phr
 /// The caller repeats the request until a worker has the result, so it promises no outcome.
 fn backup(request: &pb::BackupRequest, names: Names<'_>) -> Phrase {
     let snapshot = names.snapshot_of_volume(&request.id);
-    let backup = snapshot.map_or_else(|| "a backup".to_owned(), |s| format!("a backup of {s}"));
+    // A backup has no other name than its id.
+    let id = SnapshotId::from_slice(&request.id).unwrap_or_default();
+    let backup = snapshot.map_or_else(|| format!("backup {id}"), |s| format!("a backup of {s}"));
     let what = match request.action() {
         pb::BackupAction::Unspecified => "an unknown backup operation".to_owned(),
         pb::BackupAction::Create => backup,

@@ -110,8 +110,10 @@ fn create(request: &pb::CreateVolumeRequest, names: Names<'_>) -> Phrase {
     // Programs add many labels with a prefix.
     let plain = labels(request.labels.iter().filter(|(key, _)| !key.contains('/')));
     with.extend((!plain.is_empty()).then(|| format!("the labels {plain}")));
+    let claim = ashlar_proto::labels::claim(|key| request.labels.get(key));
     Phrase::new(verb, format!("volume {}", name(&request.name)))
         .and_if(size > 0, format_args!(" of {}", bytes(size)))
+        .listing(" for claim ", claim.as_deref().map(name))
         .listing(" as a clone of ", source)
         .and_if(request.restore, " for a restore or import")
         .and_if(!pool.is_empty(), format_args!(" in pool {}", name(pool)))
