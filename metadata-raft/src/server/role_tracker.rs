@@ -73,7 +73,8 @@ pub(crate) async fn follow_role(
 }
 
 fn current_role(cx: &Context, contact: &Contact) -> Role {
-    let metrics = cx.consensus.raft().server_metrics();
+    // The server metrics change first, and would pair a new leader with the old term.
+    let metrics = cx.consensus.raft().metrics();
     let metrics = metrics.borrow_watched();
     // openraft's metrics stand still while it writes a vote, which on a hung disk is for ever.
     let vitals = cx.consensus.vitals();
@@ -93,13 +94,9 @@ fn current_role(cx: &Context, contact: &Contact) -> Role {
     // A single voter gets no acknowledgements and needs none.
     let alone = leads && voters.next() == Some(cx.consensus.id()) && voters.next().is_none();
     drop(voters);
+    let (term, acked) = (metrics.current_term, metrics.last_quorum_acked);
     drop(metrics);
     let now = Instant::now();
-    let (term, acked) = {
-        let all = cx.consensus.raft().metrics();
-        let all = all.borrow_watched();
-        (all.current_term, all.last_quorum_acked)
-    };
     let silence = if alone {
         Some(Duration::ZERO)
     } else if leads {
