@@ -65,8 +65,9 @@ struct Arguments {
     #[arg(long, value_name = "OLD=NEW", value_parser = startup::parse_new_id, requires = "peers")]
     new_id: Vec<(u64, u64)>,
     /// If this member's data are lost or outdated, join under a new id (103, 203, ... for --id 3)
-    /// with the directory DATA-ID, and remove the old id. This needs a quorum of the other members.
-    #[arg(long, requires = "peers")]
+    /// with the directory DATA-ID, and remove the old id. This needs a quorum of the other members,
+    /// which are those of --peers, or else of --bootstrap.
+    #[arg(long, requires = "bootstrap")]
     replace_lost: bool,
     /// Replace a node's replicas after it has been offline for this long. Its clients are evicted
     /// after the same time, so that storage daemons can rebuild their volumes.
@@ -204,7 +205,7 @@ fn start_log(arguments: &Arguments) -> anyhow::Result<Started> {
     Ok(started?)
 }
 
-async fn run(arguments: Arguments) -> anyhow::Result<End> {
+async fn run(mut arguments: Arguments) -> anyhow::Result<End> {
     let mut terminate = signal(SignalKind::terminate()).context("signals")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("signals")?;
     let mut stop = std::pin::pin!(async {
@@ -224,6 +225,10 @@ async fn run(arguments: Arguments) -> anyhow::Result<End> {
         }
     };
     let tls = arguments.security.open()?;
+    if arguments.replace_lost && arguments.peers.is_empty() {
+        let initial = arguments.bootstrap.iter();
+        arguments.peers = initial.map(|(_, address)| address.clone()).collect();
+    }
     let membership = Membership {
         id: arguments.id,
         data: arguments.data,
@@ -235,16 +240,16 @@ async fn run(arguments: Arguments) -> anyhow::Result<End> {
     let succession = || Succession::new(&membership, &address, &arguments.peers, tls.clone());
     let succession = arguments.replace_lost.then(succession).transpose()?;
     let succession = succession.filter(Succession::is_possible);
-    let mut new_ids = arguments.new_id;
-    if let Some(latest) = succession
-        .as_ref()
-        .map(Succession::latest_id)
-        .transpose()?
-        .flatten()
-    {
-        new_ids.insert(0, (membership.id, latest));
-    }
-    let membership = membership.resolve(&new_ids, &arguments.peers, &address);
+    let latest = succession.as_ref().map(Succession::latest).transpose()?;
+    let membership = match latest.flatten() {
+        Some((id, data)) => Membership {
+            id,
+            data,
+            ..membership
+        }
+        .resolve(&[], &arguments.peers, &address),
+        None => membership.resolve(&arguments.new_id, &arguments.peers, &address),
+    };
     let id = membership.id;
     let check = async {
         // Admission would take an empty joining member for a new one.

@@ -4,7 +4,7 @@
 //! Invariants:
 //! - A successor's id is higher than that of every member at its address, so an id is not reused.
 //! - The id is chosen only from a membership that a quorum has confirmed, and is stored as the name
-//!   of a directory before it is used. No old directory is changed.
+//!   of a directory before it is used. No old file is changed.
 //! - A predecessor is removed only after its successor votes.
 
 use std::io;
@@ -64,27 +64,32 @@ impl Succession {
         self.others.is_some()
     }
 
-    /// The highest id that has a directory here.
-    pub fn latest_id(&self) -> anyhow::Result<Option<u64>> {
-        let parent = self.parent();
-        let entries = match std::fs::read_dir(parent) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            entries => entries.and_then(Iterator::collect::<io::Result<Vec<_>>>),
-        };
-        let entries = entries.with_context(|| format!("cannot read {}", parent.display()))?;
-        let prefix = format!("{}-", self.data.file_name().unwrap_or_default().display());
-        let id = |entry: &std::fs::DirEntry| {
-            entry
-                .file_name()
-                .to_str()?
-                .strip_prefix(&prefix)?
-                .parse::<u64>()
-                .ok()
-        };
-        let ids = entries.iter().filter_map(id);
-        Ok(ids
-            .filter(|id| *id > GENERATION && id % GENERATION == self.first)
-            .max())
+    /// The highest id that has a directory here, and that directory.
+    pub fn latest(&self) -> anyhow::Result<Option<(u64, PathBuf)>> {
+        let mut entries = Vec::new();
+        for place in self.places() {
+            let listed = match std::fs::read_dir(place) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                listed => listed.and_then(Iterator::collect::<io::Result<Vec<_>>>),
+            };
+            entries.extend(listed.with_context(|| format!("cannot read {}", place.display()))?);
+        }
+        let prefix = self.prefix();
+        let found = entries.iter().filter_map(|entry| {
+            let name = entry.file_name();
+            let id = name.to_str()?.strip_prefix(&prefix)?.parse::<u64>().ok()?;
+            (id > GENERATION && id % GENERATION == self.first).then(|| (id, entry.path()))
+        });
+        Ok(found.max())
+    }
+
+    /// Where a successor's directory may be. The systemd unit can write only the second.
+    fn places(&self) -> [&Path; 2] {
+        [self.parent(), &self.data]
+    }
+
+    fn prefix(&self) -> String {
+        format!("{}-", self.data.file_name().unwrap_or_default().display())
     }
 
     fn parent(&self) -> &Path {
@@ -104,12 +109,18 @@ impl Succession {
             }
             tokio::time::sleep(PAUSE).await;
         };
-        let id = self.next_id(&cluster, self.latest_id()?.unwrap_or(self.first));
-        let mut directory = self.data.clone();
-        directory.as_mut_os_string().push(format!("-{id}"));
-        ashlar_platform::fs::create_private_dir(&directory)
-            .and_then(|()| std::fs::File::open(self.parent())?.sync_all())
-            .with_context(|| format!("cannot create {}", directory.display()))?;
+        let id = self.next_id(&cluster, self.latest()?.map_or(self.first, |(id, _)| id));
+        let name = format!("{}{id}", self.prefix());
+        let create = |place: &Path| {
+            ashlar_platform::fs::create_private_dir(&place.join(&name))?;
+            std::fs::File::open(place)?.sync_all()
+        };
+        let [beside, inside] = self.places();
+        let created = match create(beside) {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => create(inside),
+            created => created,
+        };
+        created.with_context(|| format!("cannot create {name} in {}", beside.display()))?;
         tracing::warn!(
             id,
             "this member's data are lost or outdated; it joins under a new id"

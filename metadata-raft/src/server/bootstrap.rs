@@ -143,17 +143,18 @@ pub(crate) fn startup_refusal(
 pub(crate) fn data_lost_message(id: MemberId) -> String {
     format!(
         "member {id} has no data, but its cluster is in use. It has lost its Raft votes and must \
-         not rejoin under this id. Restore its data directory, or add a new member (an unused \
-         --id, --join and an empty directory) and run `ashlar cluster remove-member {id}`"
+         not rejoin under this id. Restore its data directory, start it with --replace-lost, \
+         or add a new member (an unused --id, --join and an empty directory) and run `ashlar \
+         cluster remove-member {id}`"
     )
 }
 
 pub(crate) fn data_outdated_message(id: MemberId) -> String {
     format!(
         "member {id} has an older copy of its data. It has lost Raft votes and log entries and \
-         must not rejoin with this copy. Restore its latest data directory, or add a new member \
-         (an unused --id, --join and an empty directory) and run `ashlar cluster remove-member \
-         {id}`"
+         must not rejoin with this copy. Restore its latest data directory, start it with \
+         --replace-lost, or add a new member (an unused --id, --join and an empty directory) and \
+         run `ashlar cluster remove-member {id}`"
     )
 }
 

@@ -30,6 +30,21 @@ qemu-io -f raw -c 'read -P 7 0 1M' /run/data.img
 END
 "#;
 
+/// The unit's user cannot write beside its directory.
+const CHECK_LOST_MEMBER: &str = r#"
+for step in 'find /var/lib/ashlar/metadata -mindepth 1 -delete' true; do
+    on c <<END
+member=\$(ss -Hltnp 'sport = :7101' | grep -oP 'pid=\K[0-9]+')
+kill -KILL \$member
+while ss -Hltn 'sport = :7101' | grep -q .; do sleep 0.2; done
+$step
+systemctl enable --now ashlar-metadata
+END
+    until status=$(ashlar -o json cluster status) && grep -q '"id": 103,' <<<"$status" &&
+        ! grep -qE '"id": (3|203),|"voter": false|"release": ""' <<<"$status"; do sleep 1; done
+done
+"#;
+
 /// The shell code that runs a block where its first line says.
 fn place(block: &str) -> String {
     let on = |name: &str, commands: &str| format!("on {name} <<'END'\n{commands}END\n");
@@ -86,7 +101,10 @@ fn follow_page(omitted: &str, checks: &[&str]) {
 #[test]
 fn the_units_serve_a_volume_and_encrypt_its_backup() {
     if have(&["systemd-sysusers", "setpriv"]) {
-        follow_page("without systemd", &[CHECK_VOLUME, CHECK_BACKUP]);
+        follow_page(
+            "without systemd",
+            &[CHECK_VOLUME, CHECK_BACKUP, CHECK_LOST_MEMBER],
+        );
     }
 }
 
