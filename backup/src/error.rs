@@ -146,6 +146,25 @@ impl BackupError {
             if source.is::<Archived>())
     }
 
+    /// Whether the object has no bytes, as after a crash that lost its flush.
+    pub(crate) fn is_empty(&self) -> bool {
+        matches!(
+            self,
+            Self::Damaged {
+                damage: Damage::Length { found: 0, .. },
+                ..
+            }
+        )
+    }
+
+    /// Whether an open file has vanished. NFS reports that if another client has deleted it.
+    pub(crate) fn is_stale(&self) -> bool {
+        let first: &(dyn std::error::Error + 'static) = self;
+        let causes = std::iter::successors(Some(first), |error| error.source());
+        let mut causes = causes.filter_map(|error| error.downcast_ref::<std::io::Error>());
+        causes.any(|error| error.kind() == std::io::ErrorKind::StaleNetworkFileHandle)
+    }
+
     /// Of an object.
     pub(crate) fn damaged(name: impl Into<String>, damage: Damage) -> Self {
         Self::Damaged {

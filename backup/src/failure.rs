@@ -93,7 +93,7 @@ impl From<BackupError> for Failure {
              `ashlar backup gc --break-locks`",
             ),
             E::Storage { .. } => Some(
-                "check the object store, and AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and \
+                "check the store, and for S3 AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and \
              AWS_SECRET_ACCESS_KEY; a repeated backup resumes where it stopped",
             ),
             _ => None,

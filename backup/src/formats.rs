@@ -5,13 +5,13 @@
 
 use std::collections::HashSet;
 use std::ops::Range;
-use std::time::Duration;
 
 use futures::StreamExt as _;
 
+use crate::gc::Limits;
 use crate::job::restore::{Contents, Target};
 use crate::job::share::Share;
-use crate::job::sweep::{Collected, Options, Sweep, unknown};
+use crate::job::sweep::{Collected, Options, Sweep, incomplete_listing, unknown};
 use crate::job::verify::Report;
 use crate::job::write::{Counts, Job};
 use crate::repository::id::ContentId;
@@ -87,18 +87,28 @@ pub(crate) async fn verify(
     Ok(())
 }
 
-/// Collects garbage under the lock, and begins no folder after `time`.
+/// Collects garbage under the lock.
 pub(crate) async fn sweep(
     repository: &Repository,
     options: Options,
     lock: &Lock,
-    time: Duration,
+    limits: Limits,
 ) -> Result<Collected> {
     let mut maps = packed::map::Maps::new();
     let (mut seen, mut pages) = (HashSet::new(), Vec::new());
-    let mut reading = repository.read_manifests(repository.manifest_names().await?);
+    let (names, mut empty) = (repository.manifest_names().await?, Vec::new());
+    if limits.expects_backups && names.is_empty() {
+        return Err(incomplete_listing());
+    }
+    let mut reading = repository.read_manifests(names.clone());
     while let Some((name, manifest)) = reading.next().await {
-        let manifest = manifest.map_err(|e| unknown(&name, e))?;
+        let manifest = match manifest {
+            Err(error) if error.is_empty() => {
+                empty.push((unknown(&name, error), name));
+                continue;
+            }
+            manifest => manifest.map_err(|e| unknown(&name, e))?,
+        };
         match manifest.is_packed() {
             true => packed::map::add_maps(&mut maps, &manifest)?,
             false => pages.extend(manifest.stored_pages()?.filter(|p| seen.insert(p.id))),
@@ -106,7 +116,19 @@ pub(crate) async fn sweep(
     }
     drop(seen);
     let needed = segmented::gc::needed(repository, pages).await?;
-    let sweep = Sweep::begin(repository, options, lock, time).await?;
+    let sweep = Sweep::begin(repository, options, lock, names, limits.time).await?;
+    // During the grace period, someone may still restore an empty manifest from a copy.
+    let mut expired = Vec::new();
+    for (error, name) in empty {
+        let file = repository.storage.head(&name).await?;
+        expired.push(
+            file.filter(|f| f.size == 0 && sweep.is_old(f))
+                .ok_or(error)?,
+        );
+    }
+    for file in &expired {
+        sweep.judge(file, false).await?;
+    }
     segmented::gc::sweep(&sweep, &needed).await?;
     let outcome = match repository.is_packed() {
         true => Box::pin(packed::gc::sweep(&sweep, &maps)).await,

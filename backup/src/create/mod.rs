@@ -224,7 +224,7 @@ pub(crate) async fn expire(
         }
     }
     // Once for all volumes, because it reads every manifest and page of the repository.
-    if has_garbage && let Err(error) = retention::reclaim_space(repository).await {
+    if has_garbage && let Err(error) = retention::reclaim_expired(repository).await {
         let context = "the backups are complete, but garbage collection failed";
         result = result.and(Err(Failure::from(error).context(context)));
     }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use object_store::ObjectMeta;
 use object_store::path::Path;
+use tokio::sync::OnceCell;
 
 use crate::repository::blocking;
 use crate::repository::lock::{Lock, Time};
@@ -55,11 +56,22 @@ pub(crate) fn unknown(name: &str, error: BackupError) -> BackupError {
     }
 }
 
+/// The error of a collection that cannot trust the store's listings (B4).
+pub(crate) fn incomplete_listing() -> BackupError {
+    let message = "the store has listed the repository incompletely, as a restarting file server \
+                   may; nothing was deleted, so run it again";
+    BackupError::Mismatch(message.to_owned())
+}
+
 /// A collection at work.
 pub(crate) struct Sweep<'a> {
     pub repository: &'a Repository,
     pub options: Options,
     lock: &'a Lock,
+    /// The sorted names that decide what is garbage.
+    manifests: Vec<String>,
+    /// Whether a second listing has found no others.
+    is_confirmed: OnceCell<bool>,
     now: Time,
     began: Instant,
     time: Duration,
@@ -82,12 +94,15 @@ impl<'a> Sweep<'a> {
         repository: &'a Repository,
         options: Options,
         lock: &'a Lock,
+        manifests: Vec<String>,
         time: Duration,
     ) -> Result<Self> {
         Ok(Self {
             repository,
             options,
             lock,
+            manifests,
+            is_confirmed: OnceCell::new(),
             now: lock.storage_time().await?,
             began: Instant::now(),
             time,
@@ -142,7 +157,7 @@ impl<'a> Sweep<'a> {
         is_within
     }
 
-    fn is_old(&self, file: &ObjectMeta) -> bool {
+    pub fn is_old(&self, file: &ObjectMeta) -> bool {
         (self.now - file.last_modified).to_std().unwrap_or_default() >= self.options.grace
     }
 
@@ -193,6 +208,17 @@ impl<'a> Sweep<'a> {
             return Ok(());
         }
         self.lock.check().await?;
+        if !*self.is_confirmed.get_or_try_init(|| self.confirm()).await? {
+            return Err(incomplete_listing());
+        }
         self.repository.storage.delete_all(garbage).await
+    }
+
+    /// Lists the manifests again, now that the store has listed other objects. None can be new,
+    /// because the lock is exclusive.
+    async fn confirm(&self) -> Result<bool> {
+        let names = self.repository.manifest_names().await?;
+        let is_known = |name: &String| self.manifests.binary_search(name).is_ok();
+        Ok(names.iter().all(is_known) && self.lock.is_listed().await?)
     }
 }

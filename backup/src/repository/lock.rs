@@ -26,6 +26,8 @@ pub const STALE: Duration = Duration::from_secs(15 * 60);
 const DOUBTFUL: Duration = Duration::from_secs(10 * 60);
 /// Pause after a collection of garbage was taken for dead: if it lives, it notices within this time.
 const SETTLE: Duration = Duration::from_secs(5);
+/// Pauses before the locks are listed again.
+const LISTING_PAUSES_MS: [u64; 4] = [50, 250, 1000, 4000];
 /// Where they are.
 const FOLDER: &str = "locks";
 /// How their names end.
@@ -126,7 +128,19 @@ impl Lock {
     async fn others(&self, codec: &Codec, purpose: Purpose, break_others: bool) -> Result<()> {
         let now = self.storage_time().await?;
         let mut settle = false;
-        for name in names(&self.storage).await? {
+        let mut listed = names(&self.storage).await?;
+        // A listing without this lock may lack the others too.
+        for pause_ms in LISTING_PAUSES_MS {
+            if listed.contains(&self.name) {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+            listed = names(&self.storage).await?;
+        }
+        if purpose == Purpose::Gc && !listed.contains(&self.name) {
+            return Err(BackupError::LockLost);
+        }
+        for name in listed {
             if name == self.name {
                 continue;
             }
@@ -179,6 +193,11 @@ impl Lock {
         }
         let found = self.storage.head(&self.name).await?;
         found.map(drop).ok_or(BackupError::LockLost)
+    }
+
+    /// Whether the store lists it, which shows that its listings work.
+    pub(crate) async fn is_listed(&self) -> Result<bool> {
+        Ok(names(&self.storage).await?.contains(&self.name))
     }
 
     /// The time by the storage's clock, to compare with that of other objects.

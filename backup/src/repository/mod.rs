@@ -283,11 +283,12 @@ impl Repository {
     async fn manifests(&self, names: Vec<String>) -> Result<(Vec<Manifest>, Vec<BackupError>)> {
         let (mut backups, mut damaged) = (Vec::new(), Vec::new());
         let mut reading = self.read_manifests(names);
-        while let Some((_, manifest)) = reading.next().await {
+        while let Some((name, manifest)) = reading.next().await {
             match manifest {
                 Ok(manifest) => backups.push(manifest),
                 // Deleted in this moment.
                 Err(BackupError::Missing(_)) => {}
+                Err(e) if e.is_empty() => tracing::warn!("ignoring the empty manifest {name}"),
                 Err(e) if e.is_damage() => damaged.push(e),
                 Err(e) => return Err(e),
             }

@@ -84,6 +84,12 @@ impl Storage {
                     .map_err(|()| wrong("not a local directory".into()))?;
                 if absent == Absent::Create {
                     std::fs::create_dir_all(&directory).map_err(|e| wrong(e.to_string()))?;
+                } else if let Err(error) = directory.try_exists()
+                    && error.kind() != ErrorKind::NotADirectory
+                {
+                    let (store, source) = ("directory", error.into());
+                    let error = object_store::Error::Generic { store, source };
+                    return Err(BackupError::storage(url, error));
                 } else if !directory.is_dir() {
                     return Err(BackupError::NoRepository(url.to_owned()));
                 }
@@ -155,6 +161,14 @@ impl Storage {
 
     /// An object of at most `limit` bytes.
     pub(crate) async fn get(&self, name: &str, limit: usize) -> Result<Bytes> {
+        match self.get_once(name, limit).await {
+            // By its name, it is either there or missing.
+            Err(error) if error.is_stale() => self.get_once(name, limit).await,
+            result => result,
+        }
+    }
+
+    async fn get_once(&self, name: &str, limit: usize) -> Result<Bytes> {
         let answer = self.store.get(&Path::from(name)).await;
         Self::body(
             name,
@@ -183,9 +197,12 @@ impl Storage {
             answer = self.store.get_opts(&path, options).await;
         }
         if let Ok(answer) = answer {
-            return Self::body(name, answer, limit).await;
+            match Self::body(name, answer, limit).await {
+                Err(error) if error.is_stale() => {}
+                result => return result,
+            }
         }
-        // The store responds and has the range, so it may not support ranges.
+        // The store may not support ranges.
         let _whole = self.whole_reads.acquire().await;
         let whole = self.get(name, limit).await?;
         Ok(Bytes::copy_from_slice(

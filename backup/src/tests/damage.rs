@@ -107,7 +107,9 @@ async fn found_everywhere(
             "{name} {result:?}"
         );
     }
-    let collected = gc::collect(&repo, NOW).await;
+    // An empty manifest protects the data only while it is young.
+    let grace = gc::GRACE * u32::from(name.ends_with(".manifest"));
+    let collected = gc::collect(&repo, Options { grace, ..NOW }).await;
     if !name.starts_with("data/") {
         assert!(
             matches!(collected, Err(BackupError::GarbageUnknown { .. })),

@@ -77,7 +77,7 @@ async fn scattered_changes_cost_little_to_upload_restore_and_keep() {
     assert!(reads.bytes.load(SeqCst) < image.len() * 5 / 2, "{reads:?}");
     reads.lists.store(0, SeqCst);
     assert!(collect(&watched).await.unwrap().repacked_objects > 0);
-    assert_eq!(reads.lists.load(SeqCst), 5);
+    assert_eq!(reads.lists.load(SeqCst), 7);
     let again = collect(&repo).await.unwrap();
     assert!(again.kept_bytes < image.len() as u64 * 3 / 2, "{again:?}");
     assert!(restored(&repo, &last).await.unwrap() == image);

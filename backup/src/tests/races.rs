@@ -129,7 +129,11 @@ async fn a_collection_ends_before_backups_have_waited_for_too_long() {
     let objects = Objects::new();
     let repo = repository(&objects.storage(), None).await.unwrap();
     litter(&objects, 10).await;
-    let first = gc::collect_within(&repo, NOW, Duration::ZERO).await;
+    let no_time = gc::Limits {
+        time: Duration::ZERO,
+        ..gc::Limits::DEFAULT
+    };
+    let first = gc::collect_within(&repo, NOW, no_time).await;
     let first = first.unwrap();
     assert!(first.ended_early && first.deleted_objects == 0, "{first:?}");
     let rest = gc::collect(&repo, NOW).await.unwrap();
@@ -290,4 +294,72 @@ async fn what_may_be_of_two_states_is_not_listed() {
         "{result:?}"
     );
     assert!(repo.backups().await.unwrap().0.is_empty());
+}
+
+#[tokio::test]
+async fn a_period_of_empty_listings_loses_no_backup() {
+    let bytes = noise(1, 4 * SEGMENT as usize);
+    for format in [1, 2] {
+        let (objects, repo) = of_format(format).await;
+        let kept = full(&repo, &bytes).await.unwrap();
+        litter(&objects, 2).await;
+        let periods = (0..8).flat_map(|first| (1..8).map(move |n| ((1 << n) - 1) << first));
+        let is_refused = async |mask: u64| {
+            let copy = objects.fork();
+            let odd = Repository::open(copy.odd(Quirk::EmptyListings(mask)), None).await;
+            let collected = gc::collect(&odd.unwrap(), NOW).await;
+            let after = Repository::open(copy.storage(), None).await.unwrap();
+            let found = restored(&after, &kept).await;
+            assert!(found.is_ok_and(|found| found == bytes), "{format} {mask:b}");
+            collected.is_err()
+        };
+        let refusals = futures::future::join_all(periods.map(is_refused)).await;
+        assert!(refusals.contains(&true) && refusals.contains(&false));
+
+        // A client may cache the empty directory.
+        let cached = Repository::open(objects.odd(Quirk::HidesManifests), None).await;
+        let refused = crate::retention::reclaim_expired(&cached.unwrap()).await;
+        assert!(refused.unwrap_err().to_string().contains("incompletely"));
+    }
+}
+
+#[tokio::test]
+async fn an_empty_listing_does_not_hide_a_running_backup_from_a_collection() {
+    let (objects, repo) = of_format(2).await;
+    let lock = Lock::take(&repo.storage, &repo.codec, Purpose::Backup, "backup", false);
+    let _lock = lock.await.unwrap();
+    let odd = Repository::open(objects.odd(Quirk::EmptyListings(1)), None).await;
+    let refused = gc::collect(&odd.unwrap(), NOW).await;
+    assert!(
+        matches!(refused, Err(BackupError::Locked { .. })),
+        "{refused:?}"
+    );
+}
+
+#[tokio::test]
+async fn a_stale_file_handle_does_not_fail_a_restore() {
+    let bytes = noise(1, 4 * SEGMENT as usize);
+    let (objects, repo) = of_format(2).await;
+    let backup = full(&repo, &bytes).await.unwrap();
+    let stale = Repository::open(objects.odd(Quirk::StalePacks), None).await;
+    assert!(restored(&stale.unwrap(), &backup).await.unwrap() == bytes);
+}
+
+#[tokio::test]
+async fn an_empty_manifest_blocks_no_restore_and_is_collected_after_the_grace_period() {
+    let bytes = noise(1, 4 * SEGMENT as usize);
+    let (objects, repo) = of_format(2).await;
+    let kept = full(&repo, &bytes).await.unwrap();
+    let lost = full(&repo, &noise(2, bytes.len())).await.unwrap();
+    objects.put(&lost.object_name(), Vec::new()).await;
+    let latest = crate::restore::latest(&repo, &kept.origin.volume_name).await;
+    assert_eq!(latest.unwrap().backup_id, kept.backup_id);
+    let report = verify(&repo, None, false, &Silent).await.unwrap();
+    assert_eq!(report.bad_backups, [lost.backup_id.to_string()]);
+
+    let young = crate::retention::reclaim_space(&repo).await;
+    assert!(matches!(young, Err(BackupError::GarbageUnknown { .. })));
+    gc::collect(&repo, NOW).await.unwrap();
+    assert!(!objects.names().await.contains(&lost.object_name()));
+    assert!(restored(&repo, &kept).await.unwrap() == bytes);
 }

@@ -39,6 +39,12 @@ pub enum Quirk {
     GarblesPacks,
     /// It refuses this many ranged reads.
     RefusesRanges(usize),
+    /// The listings whose numbers are set in this mask are empty.
+    EmptyListings(u64),
+    /// It never lists a manifest.
+    HidesManifests,
+    /// The first read of each pack fails, as after NFS has lost its handle.
+    StalePacks,
 }
 
 /// Reads that are under way.
@@ -49,6 +55,7 @@ pub struct Reads {
     pub bytes: AtomicUsize,
     pub lists: AtomicUsize,
     ranges: AtomicUsize,
+    stale: Mutex<Vec<Path>>,
     /// Requests of any kind but listings.
     pub requests: AtomicUsize,
 }
@@ -286,6 +293,17 @@ impl ObjectStore for Mortal {
                 source: "no range".into(),
             });
         }
+        if self.quirk == Quirk::StalePacks && location.extension() == Some("pack") {
+            let mut seen = self.reads.stale.lock().unwrap();
+            if !seen.contains(location) {
+                seen.push(location.clone());
+                let (store, source) = (
+                    "mortal",
+                    std::io::Error::from(rustix::io::Errno::STALE).into(),
+                );
+                return Err(object_store::Error::Generic { store, source });
+            }
+        }
         let has_body = !options.head;
         let now = self.reads.now.fetch_add(1, Ordering::SeqCst) + 1;
         self.reads.most.fetch_max(now, Ordering::SeqCst);
@@ -340,8 +358,16 @@ impl ObjectStore for Mortal {
         if let Err(e) = self.alive() {
             return futures::stream::once(async { Err(e) }).boxed();
         }
-        self.reads.lists.fetch_add(1, Ordering::SeqCst);
-        self.inner.list(prefix)
+        let number = self.reads.lists.fetch_add(1, Ordering::SeqCst);
+        let is_empty = match self.quirk {
+            Quirk::EmptyListings(mask) => number < 64 && (mask >> number) & 1 == 1,
+            Quirk::HidesManifests => prefix.is_some_and(|p| p.as_ref() == "volumes"),
+            _ => false,
+        };
+        match is_empty {
+            true => futures::stream::empty().boxed(),
+            false => self.inner.list(prefix),
+        }
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {

@@ -102,6 +102,7 @@ impl Catalog {
                 match manifest {
                     Ok(manifest) => _ = entries.insert(name, Arc::new(Entry::new(&manifest))),
                     Err(BackupError::Missing(_)) => is_stale = true,
+                    Err(error) if error.is_empty() => {}
                     Err(error) if error.is_damage() => unreadable.push(error.to_string()),
                     Err(error) => return Err(error),
                 }
