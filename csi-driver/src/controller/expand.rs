@@ -2,6 +2,7 @@
 
 use ashlar_platform::os::random::request_id;
 use ashlar_proto::rpc::metadata as pb;
+use tonic::Code;
 
 use super::ControllerService;
 use crate::error::{Error, Result};
@@ -26,6 +27,15 @@ fn plan(size: u64, range: &Range) -> Result<Option<u64>> {
             "capacity_range.limit_bytes: the volume already has {size} bytes and cannot shrink"
         ))),
         _ => Ok(None),
+    }
+}
+
+/// external-resizer takes `RESOURCE_EXHAUSTED` for an expansion that may still run, and then ignores a
+/// corrected request.
+fn final_if_too_large(error: Error) -> Error {
+    match error.code() {
+        Code::ResourceExhausted => Error::OutOfRange(error.to_string()),
+        _ => error,
     }
 }
 
@@ -55,7 +65,8 @@ impl ControllerService {
                 let doing = format!("expand volume {csi_id} to {size_bytes} bytes");
                 volume = metadata
                     .ask(&doing, request, async |mut c, q| c.resize_volume(q).await)
-                    .await?;
+                    .await
+                    .map_err(final_if_too_large)?;
                 let volume = volume_id::format(&volume.volume_id);
                 tracing::info!(volume, size_bytes, "volume expanded");
             }
@@ -80,7 +91,6 @@ impl ControllerService {
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
-    use tonic::Code;
 
     fn range(required: u64, limit: u64) -> Range {
         Range {

@@ -284,6 +284,12 @@ async fn resize(name: &str, size_bytes: u64, context: &mut Context) -> Result<()
         .metadata
         .call(&doing, request, async |mut c, q| c.resize_volume(q).await)
         .await?;
+    if let Some(claim) = crate::kubectl::claim_of(&volume.volume_id, &volume.labels) {
+        let size = ashlar_platform::input::size::quantity(volume.size_bytes);
+        ashlar_platform::terminal::warn(&format!(
+            "running pods see the new size only after claim {claim} requests {size}"
+        ));
+    }
     let view = VolumeView::new(&volume);
     let sentence = format!(
         "resized volume {} to {}",
