@@ -137,8 +137,11 @@ impl Lock {
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
             listed = names(&self.storage).await?;
         }
-        if purpose == Purpose::Gc && !listed.contains(&self.name) {
-            return Err(BackupError::LockLost);
+        if !listed.contains(&self.name) {
+            return Err(BackupError::Locked {
+                holder: "the store does not list its locks".to_owned(),
+                age_seconds: 0,
+            });
         }
         for name in listed {
             if name == self.name {

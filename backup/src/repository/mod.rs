@@ -282,17 +282,19 @@ impl Repository {
 
     async fn manifests(&self, names: Vec<String>) -> Result<(Vec<Manifest>, Vec<BackupError>)> {
         let (mut backups, mut damaged) = (Vec::new(), Vec::new());
+        let mut empty = EmptyManifests::default();
         let mut reading = self.read_manifests(names);
         while let Some((name, manifest)) = reading.next().await {
             match manifest {
                 Ok(manifest) => backups.push(manifest),
                 // Deleted in this moment.
                 Err(BackupError::Missing(_)) => {}
-                Err(e) if e.is_empty() => tracing::warn!("ignoring the empty manifest {name}"),
+                Err(e) if e.is_empty() => empty.add(name, e),
                 Err(e) if e.is_damage() => damaged.push(e),
                 Err(e) => return Err(e),
             }
         }
+        damaged.extend(empty.in_doubt(|id| backups.iter().any(|m| m.origin.volume_id == id)));
         backups.sort_by_key(|m| (m.finished_unix_ms, m.backup_id));
         Ok((backups, damaged))
     }
@@ -437,6 +439,24 @@ impl Repository {
         let text = page_to_bytes(ids);
         let id = self.codec.id(Kind::Page, &text);
         self.store(Kind::Page, id, text.into(), compression).await
+    }
+}
+
+/// Manifests without bytes. They count as absent (B1), unless nothing else tells their volume's name.
+#[derive(Default)]
+pub(crate) struct EmptyManifests(Vec<(String, BackupError)>);
+
+impl EmptyManifests {
+    pub fn add(&mut self, name: String, error: BackupError) {
+        tracing::warn!("the manifest {name} is empty");
+        self.0.push((name, error));
+    }
+
+    /// The errors of those whose volume has no readable backup.
+    pub fn in_doubt(mut self, has_backup: impl Fn(Uuid) -> bool) -> Vec<BackupError> {
+        let volume = |name: &str| parse_object_name(name).map(|(volume, _)| volume);
+        (self.0).retain(|(name, _)| !volume(name).is_some_and(&has_backup));
+        self.0.into_iter().map(|(_, error)| error).collect()
     }
 }
 

@@ -357,6 +357,12 @@ async fn an_empty_manifest_blocks_no_restore_and_is_collected_after_the_grace_pe
     let report = verify(&repo, None, false, &Silent).await.unwrap();
     assert_eq!(report.bad_backups, [lost.backup_id.to_string()]);
 
+    // The only backup of another volume may be the latest of that name.
+    let namesake = crate::repository::manifest::object_name(uuid::Uuid::max(), lost.backup_id);
+    objects.put(&namesake, Vec::new()).await;
+    let latest = crate::restore::latest(&repo, &kept.origin.volume_name).await;
+    assert!(latest.is_err());
+
     let young = crate::retention::reclaim_space(&repo).await;
     assert!(matches!(young, Err(BackupError::GarbageUnknown { .. })));
     gc::collect(&repo, NOW).await.unwrap();

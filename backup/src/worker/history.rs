@@ -17,6 +17,7 @@ use super::request::info;
 use crate::create::snapshots::group_size;
 use crate::packed::folder::Folder;
 use crate::packed::map::{Map, extent};
+use crate::repository::EmptyManifests;
 use crate::repository::manifest::{BLOCK_BYTES, object_name};
 use crate::{BackupError, Manifest, Repository, Result};
 
@@ -97,16 +98,19 @@ impl Catalog {
                 Some((name, entry)) => entries.insert(name, entry).is_some(),
                 None => true,
             });
+            let mut empty = EmptyManifests::default();
             let mut reading = repository.read_manifests(names);
             while let Some((name, manifest)) = reading.next().await {
                 match manifest {
                     Ok(manifest) => _ = entries.insert(name, Arc::new(Entry::new(&manifest))),
                     Err(BackupError::Missing(_)) => is_stale = true,
-                    Err(error) if error.is_empty() => {}
+                    Err(error) if error.is_empty() => empty.add(name, error),
                     Err(error) if error.is_damage() => unreadable.push(error.to_string()),
                     Err(error) => return Err(error),
                 }
             }
+            let has_backup = |id: Uuid| entries.values().any(|e| e.info.volume_id == id.as_bytes());
+            unreadable.extend(empty.in_doubt(has_backup).iter().map(ToString::to_string));
             self.lock().clone_from(&entries);
             if !is_stale {
                 break;
