@@ -65,9 +65,8 @@ struct Arguments {
     #[arg(long, value_name = "OLD=NEW", value_parser = startup::parse_new_id, requires = "peers")]
     new_id: Vec<(u64, u64)>,
     /// If this member's data are lost or outdated, join under a new id (103, 203, ... for --id 3)
-    /// with the directory DATA-ID, and remove the old id. This needs a quorum of the other members,
-    /// which are those of --peers, or else of --bootstrap.
-    #[arg(long, requires = "bootstrap")]
+    /// with the directory DATA-ID, and remove the old id. This needs a quorum of the other members.
+    #[arg(long, requires = "peers")]
     replace_lost: bool,
     /// Replace a node's replicas after it has been offline for this long. Its clients are evicted
     /// after the same time, so that storage daemons can rebuild their volumes.
@@ -225,9 +224,9 @@ async fn run(mut arguments: Arguments) -> anyhow::Result<End> {
         }
     };
     let tls = arguments.security.open()?;
+    // clap accepts --join in place of --peers, because they conflict.
     if arguments.replace_lost && arguments.peers.is_empty() {
-        let initial = arguments.bootstrap.iter();
-        arguments.peers = initial.map(|(_, address)| address.clone()).collect();
+        arguments.peers.clone_from(&arguments.join);
     }
     let membership = Membership {
         id: arguments.id,
