@@ -369,9 +369,13 @@ fn volumes_are_listed_by_pages_and_grow_and_count_against_the_capacity() {
         };
         let before = capacity().await;
         let mut volumes = Vec::new();
+        let claim = [
+            ("csi.storage.k8s.io/pvc/namespace", "shop"),
+            ("csi.storage.k8s.io/pvc/name", "db"),
+        ];
         for n in 0..5 {
             let made = controller
-                .create_volume(create(&format!("v{n}"), 64 * MIB, &[]))
+                .create_volume(create(&format!("v{n}"), 64 * MIB, &claim))
                 .await;
             volumes.push(id(made.unwrap().into_inner()));
         }
@@ -438,9 +442,6 @@ fn volumes_are_listed_by_pages_and_grow_and_count_against_the_capacity() {
         let huge = controller.controller_expand_volume(grow(10_000 * GIB, 0));
         let status = huge.await.unwrap_err();
         assert_eq!(status.code(), Code::OutOfRange, "{status}");
-        let claim = "csi.storage.k8s.io/pvc/namespace=shop,csi.storage.k8s.io/pvc/name=db";
-        let label = ["volume", "label", &volumes[0]].into_iter();
-        (world.cluster).ok(&Vec::from_iter(label.chain(claim.split(','))));
         let resized = (world.cluster).ashlar(&["volume", "resize", &volumes[0], "128MiB"]);
         let warning = String::from_utf8_lossy(&resized.stderr);
         assert!(warning.contains("shop/db requests 128Mi"), "{resized:?}");

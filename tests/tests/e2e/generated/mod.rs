@@ -100,7 +100,7 @@ mod mutants {
     use super::*;
 
     /// The call in which a restore in place takes its lock.
-    const LOCK: u32 = 18;
+    const LOCK: u32 = 19;
 
     #[test]
     fn a_lock_without_an_owner_is_caught() {
