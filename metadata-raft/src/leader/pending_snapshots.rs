@@ -3,24 +3,26 @@
 //! Invariants:
 //! - A snapshot is registered from before its reservation until its call ends. Any other pending
 //!   snapshot is abandoned and may be cancelled.
-//! - A report counts for one snapshot only.
+//! - A report counts for one snapshot and number only. A retry keeps the id, and has a new number.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use ashlar_proto::ids::{ClientId, Epoch, SnapshotId};
+use ashlar_proto::ids::{ClientId, Epoch, SnapshotId, SnapshotNumber};
 use ashlar_proto::layers::REPORT_TIME;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
 /// A primary that has reported that it holds its writes.
 type Reporter = (ClientId, Epoch);
+/// The last report for each snapshot.
+type Reports = BTreeMap<SnapshotId, Option<(SnapshotNumber, Reporter)>>;
 
 /// Snapshots that calls on this member are taking, with the primaries' reports.
 #[derive(Default)]
 pub struct PendingSnapshots {
-    reports: Mutex<BTreeMap<SnapshotId, Option<Reporter>>>,
+    reports: Mutex<Reports>,
     reported: Notify,
     gc_hint: Notify,
     /// Lifts the time limit for reports, so that a test does not depend on the machine's speed.
@@ -29,7 +31,7 @@ pub struct PendingSnapshots {
 }
 
 impl PendingSnapshots {
-    fn reports(&self) -> MutexGuard<'_, BTreeMap<SnapshotId, Option<Reporter>>> {
+    fn reports(&self) -> MutexGuard<'_, Reports> {
         self.reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -59,9 +61,9 @@ impl PendingSnapshots {
     }
 
     /// Records a primary's report. It is ignored if no call waits for the snapshot.
-    pub fn report(&self, id: SnapshotId, reporter: Reporter) {
+    pub fn report(&self, id: SnapshotId, number: SnapshotNumber, reporter: Reporter) {
         if let Some(report) = self.reports().get_mut(&id) {
-            *report = Some(reporter);
+            *report = Some((number, reporter));
         }
         self.reported.notify_waiters();
     }
@@ -71,9 +73,10 @@ impl PendingSnapshots {
         self.reports().contains_key(&id)
     }
 
-    /// The last report for a snapshot.
-    pub fn reporter(&self, id: SnapshotId) -> Option<Reporter> {
-        self.reports().get(&id).copied().flatten()
+    /// The last report for a snapshot, if it is for this number.
+    pub fn reporter(&self, id: SnapshotId, number: SnapshotNumber) -> Option<Reporter> {
+        let (reported, reporter) = self.reports().get(&id).copied()??;
+        (reported == number).then_some(reporter)
     }
 }
 

@@ -28,6 +28,9 @@ const NAMED_MAX: usize = 5;
 /// Longest wait for other snapshots of the same volumes, each of which takes some milliseconds.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Attempts of a request that fails because its volumes are opened, closed or reconfigured.
+const ATTEMPTS_MAX: u32 = 3;
+
 /// The state of a reservation's primaries.
 enum Progress {
     /// All hold their writes.
@@ -52,15 +55,16 @@ pub(crate) async fn take_snapshots(
         .into_iter()
         .flat_map(|wish| &wish.snapshots);
     let volumes: Vec<VolumeId> = wished.map(|s| s.volume).collect();
-    let began = Instant::now();
+    let (began, mut attempts) = (Instant::now(), 0);
     loop {
         await_none_pending(cx, &volumes, began).await;
+        attempts += 1;
         match try_take(cx, key, ids.clone(), reserve.clone()).await {
-            // Another waiting request came first.
+            // A primary changed, or another waiting request came first.
             Err(Fault::Status(status))
-                if status.code() == Code::Aborted
-                    && began.elapsed() < PENDING_TIMEOUT
-                    && is_any_pending(cx, &volumes) => {}
+                if unresponsive::is_busy(&status)
+                    && began.elapsed() < PENDING_TIMEOUT.max(cx.leader.snapshots.report_time())
+                    && (attempts < ATTEMPTS_MAX || is_any_pending(cx, &volumes)) => {}
             result => return result,
         }
     }
@@ -238,7 +242,7 @@ fn hold_progress(cx: &Context, ids: &[SnapshotId]) -> Progress {
             }
             Some(holder) => {
                 let current = (holder.client, volume.epoch);
-                if cx.leader.snapshots.reporter(*id) != Some(current) {
+                if cx.leader.snapshots.reporter(*id, volume.snapshot) != Some(current) {
                     waiting.push(format!("{} ({})", volume.name, holder.client_name));
                     continue;
                 }

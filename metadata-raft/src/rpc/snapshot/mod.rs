@@ -213,7 +213,7 @@ pub(crate) async fn report_held(
             find_pending(cx, id, client, epoch, number)?
         }
     };
-    cx.leader.snapshots.report(pending, (client, epoch));
+    cx.leader.snapshots.report(pending, number, (client, epoch));
     Ok(pb::ReportHeldResponse {})
 }
 

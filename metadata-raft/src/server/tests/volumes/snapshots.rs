@@ -238,19 +238,22 @@ async fn writes_held_too_late_take_no_snapshot() {
         assert_eq!(refused.code(), Code::FailedPrecondition);
     }
     cluster.await_slow_holders(true);
-    // An open meanwhile cancels it: a timeout would give another message.
+    // An open meanwhile cancels the numbers, and the leader reserves others.
     let mut second = client.clone();
-    let (refused, _) = tokio::join!(create_snapshots(&mut second, ask), async {
-        eventually("pending", || async {
+    let (taken, ()) = tokio::join!(create_snapshots(&mut second, ask), async {
+        let pending = async |number| {
             let volume = get(&mut cluster.client(1), "late").await.unwrap();
-            volume.snapshot_pending.then_some(())
-        })
-        .await;
-        client.open_volume(open(&idle, 3)).await.unwrap();
+            (volume.snapshot_pending && volume.snapshot_number == number).then_some(())
+        };
+        eventually("the first attempt", || pending(2)).await;
+        let granted = client.open_volume(open(&idle, 3)).await.unwrap();
+        let idle = granted.into_inner().volume.unwrap();
+        eventually("the second attempt", || pending(3)).await;
+        hold(client.clone(), &late, 1, late.epoch, Duration::ZERO);
+        hold(client.clone(), &idle, 3, idle.epoch, Duration::ZERO);
     });
-    let refused = refused.unwrap_err();
-    assert_eq!(refused.code(), Code::Aborted);
-    assert!(refused.message().contains("opened"), "{refused}");
+    let numbers = taken.unwrap().into_iter().map(|snapshot| snapshot.number);
+    assert_eq!(Vec::from_iter(numbers), [3, 3]);
 
     // Unclean and not attached: it says what to do.
     let late = make_replicas(&mut client, &late).await;
@@ -267,7 +270,7 @@ async fn writes_held_too_late_take_no_snapshot() {
     // No storage daemon sees to what somebody is about to attach.
     let publish = publications::publish(&late, "node-1", pb::AttachMode::Exclusive);
     client.publish_volume(publish).await.unwrap();
-    let ask = take(vec![item(&late, "a")], "");
+    let ask = take(vec![item(&late, "c")], "");
     let refused = create_snapshots(&mut client, ask).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition);
     assert!(
