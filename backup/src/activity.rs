@@ -5,6 +5,7 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 static PARTS: AtomicU64 = AtomicU64::new(0);
 
@@ -35,6 +36,22 @@ pub(crate) fn answered(name: &str) {
     }
 }
 
+/// Awaits `work`, and calls `report` with the time so far after each `period`.
+pub(crate) async fn reporting_delay<T>(
+    work: impl Future<Output = T>,
+    period: Duration,
+    report: impl Fn(Duration),
+) -> T {
+    let (mut work, mut waited) = (std::pin::pin!(work), Duration::ZERO);
+    loop {
+        if let Ok(result) = tokio::time::timeout(period, &mut work).await {
+            return result;
+        }
+        waited += period;
+        report(waited);
+    }
+}
+
 fn is_lock(name: &str) -> bool {
     name.starts_with("locks/")
 }
@@ -49,5 +66,14 @@ mod tests {
         let before = parts();
         answered("volumes/1/2");
         assert!(parts() > before);
+    }
+
+    #[tokio::test]
+    async fn a_delay_is_reported_and_does_not_end_the_work() {
+        let period = Duration::from_millis(1);
+        let (reports, mut heard) = tokio::sync::mpsc::unbounded_channel();
+        let work = async { [heard.recv().await, heard.recv().await] };
+        let result = reporting_delay(work, period, |waited| _ = reports.send(waited)).await;
+        assert_eq!(result, [Some(period), Some(2 * period)]);
     }
 }

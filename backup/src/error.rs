@@ -159,10 +159,33 @@ impl BackupError {
 
     /// Whether an open file has vanished. NFS reports that if another client has deleted it.
     pub(crate) fn is_stale(&self) -> bool {
+        self.is_caused_by(std::io::ErrorKind::StaleNetworkFileHandle)
+    }
+
+    /// Whether the store has no space left, or a quota is reached.
+    pub(crate) fn is_full(&self) -> bool {
+        let Self::Storage { source, .. } = self else {
+            return false;
+        };
+        // S3 has no code for it. These are Ceph's and MinIO's.
+        let has_code = |text: &str| text.contains("QuotaExceeded") || text.contains("StorageFull");
+        self.is_caused_by(std::io::ErrorKind::StorageFull)
+            || self.is_caused_by(std::io::ErrorKind::QuotaExceeded)
+            || has_code(&source.to_string())
+    }
+
+    fn is_caused_by(&self, kind: std::io::ErrorKind) -> bool {
         let first: &(dyn std::error::Error + 'static) = self;
         let causes = std::iter::successors(Some(first), |error| error.source());
         let mut causes = causes.filter_map(|error| error.downcast_ref::<std::io::Error>());
-        causes.any(|error| error.kind() == std::io::ErrorKind::StaleNetworkFileHandle)
+        causes.any(|error| error.kind() == kind)
+    }
+
+    /// A collection cannot trust the store's listings (B4).
+    pub(crate) fn incomplete_listing() -> Self {
+        let message = "the store has listed the repository incompletely, as a restarting file server \
+                       may; nothing was deleted, so run it again";
+        Self::Mismatch(message.to_owned())
     }
 
     /// Of an object.

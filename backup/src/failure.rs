@@ -20,6 +20,9 @@ pub enum FailureKind {
     Other,
 }
 
+const FULL_HINT: &str = "the repository is full: enlarge it, or run `ashlar backup delete` and then \
+                         `ashlar backup gc --grace-hours 0`";
+
 /// A failed operation, described for an operator.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
@@ -46,6 +49,10 @@ impl Failure {
             hint: Some(hint),
             ..self
         }
+    }
+
+    pub(crate) fn is_full_repository(&self) -> bool {
+        self.hint == Some(FULL_HINT)
     }
 
     /// Prefixes the message.
@@ -92,6 +99,7 @@ impl From<BackupError> for Failure {
                 "wait for that operation; the lock of a dead process expires after 15 minutes, or run \
              `ashlar backup gc --break-locks`",
             ),
+            _ if error.is_full() => Some(FULL_HINT),
             E::Storage { .. } => Some(
                 "check the store, and for S3 AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and \
              AWS_SECRET_ACCESS_KEY; a repeated backup resumes where it stopped",

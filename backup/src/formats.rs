@@ -5,13 +5,13 @@
 
 use std::collections::HashSet;
 use std::ops::Range;
+use std::time::Duration;
 
 use futures::StreamExt as _;
 
-use crate::gc::Limits;
 use crate::job::restore::{Contents, Target};
 use crate::job::share::Share;
-use crate::job::sweep::{Collected, Options, Sweep, incomplete_listing, unknown};
+use crate::job::sweep::{Collected, Options, Sweep, unknown};
 use crate::job::verify::Report;
 use crate::job::write::{Counts, Job};
 use crate::repository::id::ContentId;
@@ -87,19 +87,20 @@ pub(crate) async fn verify(
     Ok(())
 }
 
-/// Collects garbage under the lock.
+/// Collects garbage under the lock, and begins no folder after `time`.
 pub(crate) async fn sweep(
     repository: &Repository,
     options: Options,
     lock: &Lock,
-    limits: Limits,
+    time: Duration,
 ) -> Result<Collected> {
     let mut maps = packed::map::Maps::new();
     let (mut seen, mut pages) = (HashSet::new(), Vec::new());
-    let (names, mut empty) = (repository.manifest_names().await?, Vec::new());
-    if limits.expects_backups && names.is_empty() {
-        return Err(incomplete_listing());
-    }
+    let names = match options.dry_run {
+        true => repository.manifest_names().await?,
+        false => repository.confirmed_manifest_names().await?,
+    };
+    let mut empty = Vec::new();
     let mut reading = repository.read_manifests(names.clone());
     while let Some((name, manifest)) = reading.next().await {
         let manifest = match manifest {
@@ -116,7 +117,7 @@ pub(crate) async fn sweep(
     }
     drop(seen);
     let needed = segmented::gc::needed(repository, pages).await?;
-    let sweep = Sweep::begin(repository, options, lock, names, limits.time).await?;
+    let sweep = Sweep::begin(repository, options, lock, names, time).await?;
     // During the grace period, someone may still restore an empty manifest from a copy.
     let mut expired = Vec::new();
     for (error, name) in empty {

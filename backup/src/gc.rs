@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - Nothing is deleted unless every manifest and page is readable (B4).
-//! - Nothing is deleted unless two listings of the manifests agree (B4).
+//! - Nothing is deleted unless two listings of the manifests agree, and the file server has confirmed
+//!   each folder of manifests that lists as empty (B4).
 //! - Objects younger than the grace period, by the store's clock, are kept.
 //! - The lock excludes backups (B5). A long collection stops before waiting backups time out, and
 //!   the next one starts at another prefix.
@@ -21,40 +22,24 @@ const SWEEP_MAX: Duration = Duration::from_secs(30 * 60);
 /// Objects that are younger stay, unless an operator says otherwise.
 pub const GRACE: Duration = Duration::from_secs(24 * 3600);
 
-/// The bounds of a collection.
-#[derive(Clone, Copy)]
-pub(crate) struct Limits {
-    /// No folder is begun after this.
-    pub time: Duration,
-    /// The caller has just kept a backup, so a listing without any is wrong.
-    pub expects_backups: bool,
-}
-
-impl Limits {
-    pub const DEFAULT: Self = Self {
-        time: SWEEP_MAX,
-        expects_backups: false,
-    };
-}
-
 /// Deletes what no backup needs.
 ///
 /// # Errors
 /// Somebody works on the repository; a manifest or page cannot be read; or the storage failed. What was not deleted is next time.
 pub async fn collect(repository: &Repository, options: Options) -> Result<Collected> {
-    collect_within(repository, options, Limits::DEFAULT).await
+    collect_within(repository, options, SWEEP_MAX).await
 }
 
-/// The same, with other limits.
+/// The same, and no folder is begun after so long.
 pub(crate) async fn collect_within(
     repository: &Repository,
     options: Options,
-    limits: Limits,
+    time: Duration,
 ) -> Result<Collected> {
     let what = "garbage collection";
     let (storage, codec) = (&repository.storage, &repository.codec);
     let lock = Lock::take(storage, codec, Purpose::Gc, what, options.break_locks).await?;
-    let result = formats::sweep(repository, options, &lock, limits).await;
+    let result = formats::sweep(repository, options, &lock, time).await;
     let released = lock.release().await;
     let collected = result?;
     released?;

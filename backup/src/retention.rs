@@ -64,25 +64,12 @@ pub(crate) async fn delete_expired(
 /// # Errors
 /// If the store fails, or a corrupt backup blocks garbage collection (B4).
 pub async fn reclaim_space(repository: &Repository) -> Result<()> {
-    reclaim(repository, gc::Limits::DEFAULT).await
-}
-
-/// Like [`reclaim_space`], after retention, which has kept at least one backup.
-pub(crate) async fn reclaim_expired(repository: &Repository) -> Result<()> {
-    let limits = gc::Limits {
-        expects_backups: true,
-        ..gc::Limits::DEFAULT
-    };
-    reclaim(repository, limits).await
-}
-
-async fn reclaim(repository: &Repository, limits: gc::Limits) -> Result<()> {
     let options = gc::Options {
         grace: gc::GRACE,
         dry_run: false,
         break_locks: false,
     };
-    match gc::collect_within(repository, options, limits).await {
+    match gc::collect(repository, options).await {
         Ok(found) => tracing::info!(
             objects = found.deleted_objects,
             bytes = found.deleted_bytes,

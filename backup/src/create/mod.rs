@@ -131,6 +131,13 @@ impl Backup<'_> {
         {
             tracing::warn!("cannot delete the snapshots of deleted volumes: {error}");
         }
+        // Otherwise a schedule collects only after a backup, for which the garbage leaves no room.
+        if self.options.schedule.is_some()
+            && failures.iter().any(Failure::is_full_repository)
+            && let Err(error) = Box::pin(retention::reclaim_space(repository)).await
+        {
+            tracing::warn!("cannot free space in the full repository: {error}");
+        }
         if let (Some(schedule), Some(keep)) = (&self.options.schedule, self.options.keep) {
             let kept = Kept::newest(keep);
             failures.extend(expire(repository, &created, schedule, &kept).await.err());
@@ -224,7 +231,7 @@ pub(crate) async fn expire(
         }
     }
     // Once for all volumes, because it reads every manifest and page of the repository.
-    if has_garbage && let Err(error) = retention::reclaim_expired(repository).await {
+    if has_garbage && let Err(error) = retention::reclaim_space(repository).await {
         let context = "the backups are complete, but garbage collection failed";
         result = result.and(Err(Failure::from(error).context(context)));
     }

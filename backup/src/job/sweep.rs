@@ -8,7 +8,7 @@ use object_store::path::Path;
 use tokio::sync::OnceCell;
 
 use crate::repository::blocking;
-use crate::repository::lock::{Lock, Time};
+use crate::repository::lock::{Lock, Time, age};
 use crate::{BackupError, Repository, Result};
 
 /// Objects that are deleted together, as many as S3 takes in a request. The lock is looked at before each time: whoever took it away counts on
@@ -54,13 +54,6 @@ pub(crate) fn unknown(name: &str, error: BackupError) -> BackupError {
         name: name.to_owned(),
         reason: error.to_string(),
     }
-}
-
-/// The error of a collection that cannot trust the store's listings (B4).
-pub(crate) fn incomplete_listing() -> BackupError {
-    let message = "the store has listed the repository incompletely, as a restarting file server \
-                   may; nothing was deleted, so run it again";
-    BackupError::Mismatch(message.to_owned())
 }
 
 /// A collection at work.
@@ -158,7 +151,7 @@ impl<'a> Sweep<'a> {
     }
 
     pub fn is_old(&self, file: &ObjectMeta) -> bool {
-        (self.now - file.last_modified).to_std().unwrap_or_default() >= self.options.grace
+        age(self.now, file.last_modified) >= self.options.grace
     }
 
     pub fn keep(&self, bytes: u64) {
@@ -209,7 +202,7 @@ impl<'a> Sweep<'a> {
         }
         self.lock.check().await?;
         if !*self.is_confirmed.get_or_try_init(|| self.confirm()).await? {
-            return Err(incomplete_listing());
+            return Err(BackupError::incomplete_listing());
         }
         self.repository.storage.delete_all(garbage).await
     }

@@ -430,7 +430,9 @@ fn check_fits(contents: &Contents<'_>, volume: &pb::Volume) -> Result<()> {
     let differs = |key: &&str| labels.get(*key) != volume.labels.get(*key);
     let message = match FORMAT_LABELS.into_iter().find(differs) {
         _ if volume.size_bytes < needed => {
-            format!("it is smaller than the backup ({needed} bytes)")
+            let message = format!("it is smaller than the backup ({needed} bytes)");
+            let hint = "expand it, or restore to a new volume with --volume";
+            return Err(Failure::new(Kind::Conflict, message).hint(hint));
         }
         Some(key) => format!("its label {key} differs from the backup's"),
         None => return Ok(()),

@@ -12,6 +12,7 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use ashlar_platform::input::file;
+use icu_normalizer::{ComposingNormalizerBorrowed, DecomposingNormalizerBorrowed};
 
 use super::id::parse_hex;
 use crate::error::{BackupError, Result};
@@ -141,6 +142,11 @@ impl Keys {
     /// # Errors
     /// The stretching failed.
     pub fn create(secret: &Secret) -> Result<(KeySpec, Self)> {
+        if let Secret::Passphrase(words) = secret
+            && from_latin1(&decoded(words)).is_some()
+        {
+            tracing::warn!("the passphrase is not in UTF-8 or UTF-16, so keep a copy of its file");
+        }
         Self::derive(&secret.raw().map_or_else(|| secret.clone(), Secret::Raw))
     }
 
@@ -202,7 +208,7 @@ impl Keys {
 }
 
 /// The passphrase as an editor may have saved it otherwise: with other trailing white space, with or
-/// without a byte order mark, or in UTF-16. The key id decides among them.
+/// without a byte order mark, in UTF-16 or Latin-1, or with its accents composed or not. The key id decides among them.
 fn spellings(words: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     let (text, mut all) = (decoded(words), Vec::new());
     let mut add = |bytes: Vec<u8>| {
@@ -215,7 +221,17 @@ fn spellings(words: &[u8]) -> impl Iterator<Item = Vec<u8>> {
             add([plain.trim_ascii_end(), end.as_bytes()].concat());
         }
     }
-    if let Ok(text) = std::str::from_utf8(text.trim_ascii_end()) {
+    let text = text.trim_ascii_end();
+    if let Some(text) = from_latin1(text).or_else(|| String::from_utf8(text.to_vec()).ok()) {
+        let composed = ComposingNormalizerBorrowed::new_nfc().normalize(&text);
+        add(composed.as_bytes().to_vec());
+        add(DecomposingNormalizerBorrowed::new_nfd()
+            .normalize(&text)
+            .as_bytes()
+            .to_vec());
+        if let Ok(latin1) = composed.chars().map(u8::try_from).collect() {
+            add(latin1);
+        }
         add(format!("\u{feff}{text}").into_bytes());
         for end in ["\r\n", "\n", ""] {
             let units = Vec::from_iter(format!("\u{feff}{text}{end}").encode_utf16());
@@ -226,6 +242,13 @@ fn spellings(words: &[u8]) -> impl Iterator<Item = Vec<u8>> {
         }
     }
     all.into_iter()
+}
+
+/// Text that is not in UTF-8. Its code page is unknown, and Latin-1 is only the most likely one.
+fn from_latin1(bytes: &[u8]) -> Option<String> {
+    let is_text = !bytes.iter().any(u8::is_ascii_control);
+    (is_text && str::from_utf8(bytes).is_err())
+        .then(|| bytes.iter().copied().map(char::from).collect())
 }
 
 /// A passphrase in UTF-8, without a byte order mark.
@@ -280,7 +303,7 @@ mod tests {
 
     #[test]
     fn a_typed_passphrase_and_an_editors_file_open_each_others_repository() {
-        let words = "correct horse battery staple";
+        let words = "Grüße aus Köln, 2027";
         let utf16 = |order: fn(u16) -> [u8; 2]| {
             Vec::from_iter(
                 format!("\u{feff}{words}\r\n")
@@ -290,7 +313,10 @@ mod tests {
         };
         let typed = Secret::parse(format!("{words}\n").as_bytes()).unwrap();
         let marked = format!("\u{feff}{words}\r\n").into_bytes();
-        for file in [marked, utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
+        let latin1 = b"Gr\xfc\xdfe aus K\xf6ln, 2027\r\n".to_vec();
+        let decomposed = "Gru\u{308}ße aus Ko\u{308}ln, 2027".into();
+        let [little, big] = [u16::to_le_bytes, u16::to_be_bytes].map(utf16);
+        for file in [marked, little, big, latin1, decomposed] {
             let saved = Secret::parse(&file).unwrap();
             for (first, second) in [(&saved, &typed), (&typed, &saved)] {
                 let (mut spec, _) = Keys::create(&Secret::Raw([1; 32])).unwrap();

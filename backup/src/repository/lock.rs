@@ -63,6 +63,11 @@ struct Owner {
 /// As storages give it.
 pub(crate) type Time = chrono::DateTime<chrono::Utc>;
 
+/// The age of an object. One from a clock that was far ahead must not stay young for years.
+pub(crate) fn age(now: Time, modified: Time) -> Duration {
+    (now - modified).abs().to_std().unwrap_or_default()
+}
+
 /// The right to work on a repository.
 #[derive(Debug)]
 pub struct Lock {
@@ -101,12 +106,13 @@ impl Lock {
         let text = serde_json::to_vec(&owner).map_err(|e| BackupError::Worker(e.to_string()))?;
         let object = codec.encode(Kind::Lock, &name, &text, Compression::None)?;
         let began = Instant::now();
-        storage.put(&name, object.clone()).await?;
+        put(storage, &name, &object, purpose).await?;
         let refreshed = Arc::new(Mutex::new(began));
         let task = refresh(
             storage.clone(),
             name.clone(),
             object,
+            purpose,
             Arc::clone(&refreshed),
         );
         let lock = Self {
@@ -157,7 +163,7 @@ impl Lock {
                 continue;
             }
             let age = match found {
-                Ok(Some(meta)) => (now - meta.last_modified).to_std().unwrap_or_default(),
+                Ok(Some(meta)) => age(now, meta.last_modified),
                 // It cannot be looked at, and may have been put in this moment.
                 Ok(None) | Err(_) => Duration::ZERO,
             };
@@ -169,6 +175,7 @@ impl Lock {
             }
             let holder = match owner {
                 Ok(owner) => format!("{} by process {} on {}", owner.what, owner.pid, owner.host),
+                Err(e) if e.is_empty() => "a process that frees space in the full store".to_owned(),
                 Err(e) => format!("unknown owner ({e})"),
             };
             return Err(BackupError::Locked {
@@ -236,8 +243,25 @@ async fn read(storage: &Storage, codec: &Codec, name: &str) -> Result<Owner> {
         .map_err(|e| BackupError::damaged(name, crate::error::Damage::Nonsense(e.to_string())))
 }
 
+/// Stores a lock. Freeing space must not need space, so a full store gets an empty one. That is
+/// unreadable, and therefore exclusive.
+async fn put(storage: &Storage, name: &str, object: &[u8], purpose: Purpose) -> Result<()> {
+    match storage.put(name, object.to_vec()).await {
+        Err(error) if error.is_full() && purpose != Purpose::Backup => {
+            storage.put(name, Vec::new()).await
+        }
+        result => result,
+    }
+}
+
 /// Puts the lock again and again, unless somebody took it away.
-async fn refresh(storage: Storage, name: String, object: Vec<u8>, refreshed: Arc<Mutex<Instant>>) {
+async fn refresh(
+    storage: Storage,
+    name: String,
+    object: Vec<u8>,
+    purpose: Purpose,
+    refreshed: Arc<Mutex<Instant>>,
+) {
     loop {
         tokio::time::sleep(REFRESH).await;
         let began = Instant::now();
@@ -251,7 +275,7 @@ async fn refresh(storage: Storage, name: String, object: Vec<u8>, refreshed: Arc
             Err(_) => continue,
             Ok(Some(_)) => {}
         }
-        if storage.put(&name, object.clone()).await.is_ok() {
+        if put(&storage, &name, &object, purpose).await.is_ok() {
             *refreshed.lock().unwrap_or_else(PoisonError::into_inner) = began;
         }
     }

@@ -5,6 +5,7 @@
 pub(crate) mod archive;
 mod bucket;
 pub mod codec;
+mod directory;
 pub mod id;
 pub mod key;
 pub mod lock;
@@ -36,6 +37,8 @@ use crate::error::{BackupError, Damage, Result};
 
 /// Name of the description.
 pub const DESCRIPTION: &str = "ashlar-repository";
+/// The folder of the manifests.
+const VOLUMES: &str = "volumes";
 /// Where it is noted that content was found lost or damaged.
 const LOSSES: &str = "losses";
 /// Size limit of a loss record.
@@ -226,9 +229,13 @@ impl Repository {
 
     /// Names of all manifests.
     pub(crate) async fn manifest_names(&self) -> Result<Vec<String>> {
-        let mut names = manifest_names(&self.storage).await?;
-        names.sort();
-        Ok(names)
+        manifest_names(&self.storage).await
+    }
+
+    /// The same for a collection, which deletes what they do not reference (B4).
+    pub(crate) async fn confirmed_manifest_names(&self) -> Result<Vec<String>> {
+        let names = self.storage.confirmed_names_in(VOLUMES, 2).await;
+        names.map(only_manifests)
     }
 
     /// One manifest.
@@ -493,12 +500,16 @@ async fn describe(storage: &Storage) -> Result<Description> {
     Ok(description)
 }
 
-/// Names of all manifests, in no order.
+/// The sorted names of all manifests.
 async fn manifest_names(storage: &Storage) -> Result<Vec<String>> {
-    let mut names = storage.names_in("volumes", 2).await?;
+    storage.names_in(VOLUMES, 2).await.map(only_manifests)
+}
+
+fn only_manifests(mut names: Vec<String>) -> Vec<String> {
     // Anything else is not ours, or a part that a file system left of a put that died.
     names.retain(|name| parse_object_name(name).is_some());
-    Ok(names)
+    names.sort();
+    names
 }
 
 /// Runs what computes for long where it holds nobody up.

@@ -4,7 +4,7 @@
 //! - A write is atomic, and durable when it returns.
 //! - A read never exceeds the caller's size limit.
 
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,15 +21,18 @@ use object_store::{
 };
 use tokio::sync::Semaphore;
 
+use super::directory::Walk;
 use super::{blocking, s3};
 use crate::activity;
 use crate::error::{BackupError, Damage, Result};
 
 /// Where everything of a repository is, but for its description.
 const FOLDERS: [&str; 6] = ["data", "locks", "losses", "packs", "pages", "volumes"];
+/// The interval of warnings about an upload, which may be retried for an hour.
+const SLOW_UPLOAD: Duration = Duration::from_secs(60);
 
 /// Most names of a folder that are listed. With more than that nothing is done, so that none is overlooked.
-const NAMES_MAX: usize = 1_000_000;
+pub(super) const NAMES_MAX: usize = 1_000_000;
 
 /// Objects that are downloaded at once in place of a range, each of up to 64 MiB.
 const WHOLE_READS_MAX: usize = 2;
@@ -87,9 +90,7 @@ impl Storage {
                 } else if let Err(error) = directory.try_exists()
                     && error.kind() != ErrorKind::NotADirectory
                 {
-                    let (store, source) = ("directory", error.into());
-                    let error = object_store::Error::Generic { store, source };
-                    return Err(BackupError::storage(url, error));
+                    return Err(super::directory::failed(url, error));
                 } else if !directory.is_dir() {
                     return Err(BackupError::NoRepository(url.to_owned()));
                 }
@@ -154,7 +155,12 @@ impl Storage {
         mode: PutMode,
     ) -> object_store::Result<()> {
         let (path, options) = (Path::from(name), PutOptions::from(mode));
-        self.store.put_opts(&path, payload.clone(), options).await?;
+        let upload = self.store.put_opts(&path, payload.clone(), options);
+        let warn = |waited: Duration| {
+            let (url, seconds) = (&self.url, waited.as_secs());
+            tracing::warn!("{url} has not stored {name} after {seconds} s; still trying");
+        };
+        activity::reporting_delay(upload, SLOW_UPLOAD, warn).await?;
         activity::answered(name);
         Ok(())
     }
@@ -293,7 +299,8 @@ impl Storage {
                     continue;
                 }
                 let Ok(meta) = entry.metadata() else { continue };
-                let age = meta.modified().ok().and_then(|t| t.elapsed().ok());
+                let age =
+                    (meta.modified().ok()).map(|t| t.elapsed().unwrap_or_else(|e| e.duration()));
                 if age.unwrap_or_default() >= grace {
                     deleted += u64::from(std::fs::remove_file(entry.path()).is_ok());
                 }
@@ -305,13 +312,40 @@ impl Storage {
     /// Names of the files so many levels below a folder, in no order. The list of a directory's store passes over what cannot be
     /// looked at, as after an error of the disk or of an NFS server, and says nothing: here that has its name, too.
     pub(crate) async fn names_in(&self, folder: &str, levels: usize) -> Result<Vec<String>> {
+        self.walk(folder, levels, |walk| Ok(walk.names)).await
+    }
+
+    /// Like [`Self::names_in`], but proves that the folders without entries are empty. It needs the
+    /// exclusive lock.
+    pub(crate) async fn confirmed_names_in(
+        &self,
+        folder: &str,
+        levels: usize,
+    ) -> Result<Vec<String>> {
+        let names = self.walk(folder, levels, Walk::confirm).await?;
+        // A gateway in front of a file server may list nothing too, and has no folders to remove.
+        let witness = format!("{folder}/listing-check");
+        if self.is_directory() || names.iter().any(|name| *name != witness) {
+            return Ok(names);
+        }
+        self.put(&witness, Vec::new()).await?;
+        let names = self.names_in(folder, levels).await?;
+        self.delete(&witness).await?;
+        match names.contains(&witness) {
+            true => Ok(names),
+            false => Err(BackupError::incomplete_listing()),
+        }
+    }
+
+    async fn walk(
+        &self,
+        folder: &str,
+        levels: usize,
+        finish: fn(Walk) -> Result<Vec<String>>,
+    ) -> Result<Vec<String>> {
         let names: Vec<String> = if let Some(directory) = self.directory.clone() {
-            let to_walk = folder.to_owned();
-            let found = blocking(move || files_below(&directory, &to_walk, levels)).await?;
-            found.map_err(|e| {
-                let (store, source) = ("directory", e.into());
-                BackupError::storage(folder, object_store::Error::Generic { store, source })
-            })?
+            let folder = folder.to_owned();
+            blocking(move || finish(Walk::below(directory, &folder, levels)?)).await??
         } else {
             let names = self.list(folder).map_ok(|meta| meta.location.to_string());
             names.take(NAMES_MAX + 1).try_collect().await?
@@ -358,36 +392,6 @@ async fn pause_after_conflict(
     };
     tokio::time::sleep(Duration::from_millis(*ms)).await;
     true
-}
-
-/// See [`Storage::names_in`].
-fn files_below(root: &std::path::Path, folder: &str, levels: usize) -> io::Result<Vec<String>> {
-    // There is none before the first file.
-    let mut names = entries(root, folder, ErrorKind::NotFound)?;
-    for _ in 1..levels {
-        let mut below = Vec::new();
-        for inner in names {
-            below.extend(entries(root, &inner, ErrorKind::NotADirectory)?);
-            if below.len() > NAMES_MAX {
-                break;
-            }
-        }
-        names = below;
-    }
-    Ok(names)
-}
-
-/// What is in a folder, by names from the root on; nothing, if that is why it cannot be read.
-fn entries(root: &std::path::Path, folder: &str, nothing: ErrorKind) -> io::Result<Vec<String>> {
-    let entries = match std::fs::read_dir(root.join(folder)) {
-        Err(e) if e.kind() == nothing => return Ok(Vec::new()),
-        entries => entries?,
-    };
-    let mut names = Vec::new();
-    for entry in entries.take(NAMES_MAX + 1) {
-        names.push(format!("{folder}/{}", entry?.file_name().to_string_lossy()));
-    }
-    Ok(names)
 }
 
 pub(super) fn wrong(url: &str, reason: String) -> BackupError {

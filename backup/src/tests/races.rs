@@ -129,11 +129,7 @@ async fn a_collection_ends_before_backups_have_waited_for_too_long() {
     let objects = Objects::new();
     let repo = repository(&objects.storage(), None).await.unwrap();
     litter(&objects, 10).await;
-    let no_time = gc::Limits {
-        time: Duration::ZERO,
-        ..gc::Limits::DEFAULT
-    };
-    let first = gc::collect_within(&repo, NOW, no_time).await;
+    let first = gc::collect_within(&repo, NOW, Duration::ZERO).await;
     let first = first.unwrap();
     assert!(first.ended_early && first.deleted_objects == 0, "{first:?}");
     let rest = gc::collect(&repo, NOW).await.unwrap();
@@ -318,7 +314,7 @@ async fn a_period_of_empty_listings_loses_no_backup() {
 
         // A client may cache the empty directory.
         let cached = Repository::open(objects.odd(Quirk::HidesManifests), None).await;
-        let refused = crate::retention::reclaim_expired(&cached.unwrap()).await;
+        let refused = gc::collect(&cached.unwrap(), NOW).await;
         assert!(refused.unwrap_err().to_string().contains("incompletely"));
     }
 }
@@ -368,4 +364,57 @@ async fn an_empty_manifest_blocks_no_restore_and_is_collected_after_the_grace_pe
     gc::collect(&repo, NOW).await.unwrap();
     assert!(!objects.names().await.contains(&lost.object_name()));
     assert!(restored(&repo, &kept).await.unwrap() == bytes);
+}
+
+#[tokio::test]
+async fn a_full_store_can_be_freed() {
+    let bytes = noise(1, 4 * SEGMENT as usize);
+    for format in [1, 2] {
+        let (objects, repo) = of_format(format).await;
+        let kept = full(&repo, &bytes).await.unwrap();
+        let old = full(&repo, &noise(2, bytes.len())).await.unwrap();
+        let filled = Repository::open(objects.odd(Quirk::Full), None).await;
+        let filled = filled.unwrap();
+        assert!(full(&filled, &bytes).await.unwrap_err().is_full());
+
+        let target = BackupError::Volume {
+            doing: "write".into(),
+            source: rustix::io::Errno::NOSPC.into(),
+        };
+        assert!(!target.is_full());
+
+        // Its empty lock still keeps backups out.
+        let lock = Lock::take(&filled.storage, &repo.codec, Purpose::Gc, "gc", false);
+        let lock = lock.await.unwrap();
+        let other = Lock::take(&repo.storage, &repo.codec, Purpose::Backup, "b", false).await;
+        assert!(matches!(other, Err(BackupError::Locked { .. })));
+        lock.release().await.unwrap();
+
+        let name = old.object_name();
+        crate::repository::writer::delete(&filled, &name)
+            .await
+            .unwrap();
+        let collected = gc::collect(&filled, NOW).await.unwrap();
+        assert!(collected.deleted_bytes >= bytes.len() as u64);
+        assert!(restored(&repo, &kept).await.unwrap() == bytes);
+    }
+}
+
+#[tokio::test]
+async fn a_lock_and_garbage_dated_years_ahead_are_not_young() {
+    use crate::repository::storage::{Absent, Storage};
+    let root = tempfile::tempdir().unwrap();
+    let url = format!("file://{}", root.path().display());
+    let repo = repository(&Storage::open(&url, Absent::Create).unwrap(), None).await;
+    let repo = repo.unwrap();
+    let garbage = format!("data/ab/{}", "ab".repeat(32));
+    let ahead = std::time::SystemTime::now() + 7000 * gc::GRACE;
+    for name in [garbage.as_str(), "locks/dead.lock"] {
+        repo.storage.put(name, vec![1]).await.unwrap();
+        let file = std::fs::File::open(root.path().join(name)).unwrap();
+        file.set_modified(ahead).unwrap();
+    }
+    let grace = gc::GRACE;
+    let collected = gc::collect(&repo, gc::Options { grace, ..NOW }).await;
+    assert_eq!(collected.unwrap().deleted_objects, 1);
 }

@@ -41,8 +41,10 @@ pub enum Quirk {
     RefusesRanges(usize),
     /// The listings whose numbers are set in this mask are empty.
     EmptyListings(u64),
-    /// It never lists a manifest.
+    /// It never lists the folder of the manifests.
     HidesManifests,
+    /// It has room for no byte.
+    Full,
     /// The first read of each pack fails, as after NFS has lost its handle.
     StalePacks,
 }
@@ -245,6 +247,11 @@ impl ObjectStore for Mortal {
     ) -> Result<PutResult> {
         self.change()?;
         self.reads.requests.fetch_add(1, Ordering::SeqCst);
+        if self.quirk == Quirk::Full && payload.content_length() > 0 {
+            let source = std::io::Error::from(rustix::io::Errno::NOSPC).into();
+            let store = "mortal";
+            return Err(object_store::Error::Generic { store, source });
+        }
         if is_lock(location) {
             self.own_locks.lock().unwrap().push(location.clone());
         }
@@ -359,14 +366,14 @@ impl ObjectStore for Mortal {
             return futures::stream::once(async { Err(e) }).boxed();
         }
         let number = self.reads.lists.fetch_add(1, Ordering::SeqCst);
-        let is_empty = match self.quirk {
-            Quirk::EmptyListings(mask) => number < 64 && (mask >> number) & 1 == 1,
-            Quirk::HidesManifests => prefix.is_some_and(|p| p.as_ref() == "volumes"),
-            _ => false,
-        };
-        match is_empty {
-            true => futures::stream::empty().boxed(),
-            false => self.inner.list(prefix),
+        match self.quirk {
+            Quirk::EmptyListings(mask) if number < 64 && (mask >> number) & 1 == 1 => {
+                futures::stream::empty().boxed()
+            }
+            Quirk::HidesManifests if prefix.is_some_and(|p| p.as_ref() == "volumes") => {
+                futures::stream::empty().boxed()
+            }
+            _ => self.inner.list(prefix),
         }
     }
 
