@@ -11,6 +11,7 @@ mod expand;
 mod fork;
 pub mod group;
 mod health;
+mod lost_shares;
 mod publish;
 pub mod snapshot_common;
 pub mod snapshot_metadata;
@@ -69,6 +70,7 @@ pub struct ControllerService {
     /// None: no Kubernetes API is known, and no file system can be shared.
     shares: Option<Shares>,
     kubernetes: Option<Kubernetes>,
+    attachments: stale::Attachments,
 }
 
 type Answer<T> = std::result::Result<Response<T>, Status>;
@@ -82,6 +84,7 @@ impl ControllerService {
             last_inventory: capacity::LastInventory::default(),
             shares,
             kubernetes: None,
+            attachments: stale::Attachments::default(),
         }
     }
 

@@ -18,7 +18,7 @@ use crate::clients::metadata::Metadata;
 use crate::error::{Error, Result};
 use crate::params::publish_context::{ADDRESS_KEY, MULTI_ATTACH_KEY, READ_ONLY_KEY};
 use crate::params::storage_class::{
-    self, ShareServer, VolumeContext, context_of_labels, share_server,
+    self, FsType, ShareServer, VolumeContext, context_of_labels, share_server,
 };
 use crate::params::validate::{Access, Capability, Mode};
 use crate::params::{validate, volume_id};
@@ -85,6 +85,7 @@ impl ControllerService {
             .shares
             .clone()
             .ok_or_else(rwx::controller::not_offered)?;
+        self.refuse_lost_share(&shares, volume).await?;
         let metadata = self.metadata.clone();
         let wanted = match &capability.access {
             Access::Mount { fs_type, .. } => *fs_type,
@@ -95,20 +96,7 @@ impl ControllerService {
             let found = metadata.volume(volume).await?;
             let absent = || Error::NotFound(format!("volume {volume} does not exist"));
             let labels = found.ok_or_else(absent)?.labels;
-            let (server, secret) = server_for(&volume, &labels, context)?;
-            let user = User {
-                node: node.clone(),
-                usage: if read_only {
-                    Use::ReadOnly
-                } else {
-                    Use::ReadWrite
-                },
-                fs_type: wanted
-                    .or(storage_class::fs_type(&labels))
-                    .unwrap_or_default(),
-                server,
-                secret,
-            };
+            let user = user_of(volume, &labels, context, wanted, &node, read_only)?;
             let address = shares.publish(volume, user).await?;
             tracing::info!(%volume, node, read_only, %address, "RWX file system published");
             Ok(rpc::ControllerPublishVolumeResponse {
@@ -181,6 +169,31 @@ pub(super) fn server_for(
         )),
         (_, secret) => Ok((server, secret)),
     }
+}
+
+/// A node's use of an RWX file system. `fs_type` and `context` are those of the PersistentVolume.
+pub(super) fn user_of(
+    volume: VolumeId,
+    labels: &HashMap<String, String>,
+    context: HashMap<String, String>,
+    fs_type: Option<FsType>,
+    node: &str,
+    read_only: bool,
+) -> Result<User> {
+    let (server, secret) = server_for(&volume, labels, context)?;
+    Ok(User {
+        node: node.to_owned(),
+        usage: if read_only {
+            Use::ReadOnly
+        } else {
+            Use::ReadWrite
+        },
+        fs_type: fs_type
+            .or(storage_class::fs_type(labels))
+            .unwrap_or_default(),
+        server,
+        secret,
+    })
 }
 
 /// The lock for a node's use of a share: several nodes come and go at a time.

@@ -8,16 +8,19 @@
 //! - A release is an ordinary unpublish, which fences the node.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use ashlar_kube::events::EventType;
 use ashlar_proto::ids::VolumeId;
 use ashlar_proto::rpc::metadata as pb;
-use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use k8s_openapi::api::core::v1::{Node, ObjectReference, PersistentVolume};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kube::Resource as _;
 use sha2::{Digest as _, Sha256};
 
+use super::lost_shares::mount_of;
 use super::{ControllerService, published_nodes};
 use crate::error::Result;
 use crate::kubernetes::objects::{is_deleting, name_of, node_is_ready};
@@ -31,6 +34,22 @@ const GRACE: Duration = Duration::from_secs(20);
 
 /// A volume and the node that it is published to.
 type Publication = (VolumeId, String);
+
+/// The controller's cache of VolumeAttachments, which starts at its first use.
+#[derive(Clone, Default)]
+pub(super) struct Attachments(Arc<OnceLock<Cache<VolumeAttachment>>>);
+
+impl Attachments {
+    pub fn of(&self, kubernetes: &Kubernetes) -> &Cache<VolumeAttachment> {
+        (self.0).get_or_init(|| Cache::watch(kubernetes.api.all(), "", |_| (), None))
+    }
+}
+
+impl fmt::Debug for Attachments {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Attachments")
+    }
+}
 
 /// What decides about a publication without a VolumeAttachment.
 #[derive(Clone, Copy, Default, Debug)]
@@ -67,7 +86,7 @@ fn volume_of(
 }
 
 /// The name that Kubernetes gives a VolumeAttachment.
-fn attachment_name(volume: VolumeId, driver_name: &str, node: &str) -> String {
+pub(super) fn attachment_name(volume: VolumeId, driver_name: &str, node: &str) -> String {
     let digest = Sha256::digest(format!("{volume}{driver_name}{node}"));
     format!("csi-{}", hex::encode(digest))
 }
@@ -78,6 +97,8 @@ struct Objects<'a> {
     attached: BTreeSet<(VolumeId, &'a str)>,
     /// Volumes with an attachment that is not complete.
     awaited: BTreeSet<VolumeId>,
+    /// The attachments of RWX file systems.
+    mounts: BTreeMap<VolumeId, Vec<&'a VolumeAttachment>>,
     /// The nodes and names of attachments whose PersistentVolume is unknown.
     orphans: Vec<(&'a str, &'a str)>,
     driver_name: &'a str,
@@ -100,6 +121,7 @@ impl<'a> Objects<'a> {
             volumes: by_id,
             attached: BTreeSet::new(),
             awaited: BTreeSet::new(),
+            mounts: BTreeMap::new(),
             orphans: Vec::new(),
             driver_name,
         };
@@ -110,6 +132,9 @@ impl<'a> Objects<'a> {
                 Some(None) => objects.orphans.push((node, name_of(attachment))),
                 Some(Some(id)) => {
                     objects.attached.insert((id, node));
+                    if mount_of(attachment).is_some() {
+                        objects.mounts.entry(id).or_default().push(attachment);
+                    }
                     let is_attached = attachment.status.as_ref().is_some_and(|s| s.attached);
                     if !is_attached && !is_deleting(attachment) {
                         objects.awaited.insert(id);
@@ -150,7 +175,7 @@ impl ControllerService {
         };
         let trim = |volume: &mut PersistentVolume| volume.metadata.annotations = None;
         let volumes = Cache::watch(kubernetes.api.all(), "", trim, None);
-        let attachments = Cache::watch(kubernetes.api.all::<VolumeAttachment>(), "", |_| (), None);
+        let attachments = self.attachments.of(kubernetes);
         tokio::join!(volumes.ready(), attachments.ready());
         let mut suspects = BTreeMap::new();
         loop {
@@ -179,11 +204,18 @@ impl ControllerService {
             Some(shares) => shares.users().await?,
             None => Default::default(),
         };
+        for (id, mounts) in (cached.mounts.iter()).filter(|(id, _)| !users.contains_key(id)) {
+            if let Some(persistent) = cached.volumes.get(id).and_then(|all| all.first()) {
+                Box::pin(self.restore_share(kubernetes, *id, persistent, mounts)).await;
+            }
+        }
         let mut due = Vec::new();
         for volume in self.metadata.volumes().await? {
             let id = VolumeId::from_slice(&volume.volume_id).unwrap_or_default();
             // Its server has a publication, and no VolumeAttachment.
-            if self.shares.is_none() && is_rwx_file_system(cached.volumes.get(&id)) {
+            if (self.shares.is_none() && is_rwx_file_system(cached.volumes.get(&id)))
+                || (cached.mounts.contains_key(&id) && !users.contains_key(&id))
+            {
                 continue;
             }
             let nodes = published_nodes(&volume, &users).into_iter();
@@ -250,8 +282,7 @@ impl ControllerService {
         }
         tracing::warn!(%volume, node, "released a publication without a VolumeAttachment");
         for persistent in fresh.volumes.get(&volume).into_iter().flatten() {
-            let claim = persistent.spec.as_ref().and_then(|s| s.claim_ref.clone());
-            let about = claim.unwrap_or_else(|| persistent.object_ref(&()));
+            let about = subject_of(persistent);
             let note = format!(
                 "The volume was still published to node {node}, which has no VolumeAttachment for \
                  it. That node is now fenced"
@@ -260,6 +291,12 @@ impl ControllerService {
         }
         Ok(())
     }
+}
+
+/// The object that gets a volume's Events.
+pub(super) fn subject_of(volume: &PersistentVolume) -> ObjectReference {
+    let claim = volume.spec.as_ref().and_then(|s| s.claim_ref.clone());
+    claim.unwrap_or_else(|| volume.object_ref(&()))
 }
 
 /// A node is alive if the metadata leader has heard from it within this time.

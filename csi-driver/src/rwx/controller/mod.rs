@@ -43,12 +43,12 @@ pub(crate) use planner::SILENCE;
 pub use record::Use;
 
 use self::reconciler::Reconciler;
-use self::record::{Record, name, pod_name, volume_of};
+use self::record::{Record, name, pod_name, server_of, volume_of};
 use self::servers::Servers;
 use crate::clients::metadata::Metadata;
 use crate::error::{Error, Result};
 use crate::kubernetes::When as _;
-use crate::kubernetes::objects::{address_like, cluster_ip, name_of};
+use crate::kubernetes::objects::{address_like, cluster_ip, name_of, node_of};
 use crate::kubernetes::{ApiError, Client, Leader};
 #[doc(hidden)]
 pub use crate::params::publish_context::ADDRESS_KEY;
@@ -237,7 +237,7 @@ impl Shares {
             if begun.elapsed() >= PUBLISH_LIMIT {
                 let why = format!(
                     "its first NFS server is not up yet: see `kubectl -n {} get pods -l \
-                     {LABEL}` and their events; no pod is created until a node has a ready \
+                     {LABEL}` and their events. If there is no pod, no node has a ready \
                      nbd-client that can attach volumes",
                     self.inner.api.namespace()
                 );
@@ -253,7 +253,7 @@ impl Shares {
         let Some((service, mut record)) = self.find(volume).await? else {
             let mut record = Record::new(user.fs_type, user.server, user.secret.clone());
             record.users.insert(user.node.clone(), user.usage);
-            return match self.make_service(volume, &record).await {
+            return match self.make_service(volume, &record, None).await {
                 Ok(_) | Err(ApiError::Exists) => Ok(None),
                 Err(error) => Err(error.when(doing())),
             };
@@ -287,6 +287,43 @@ impl Shares {
             .await;
         let served = slice.map_err(|e| e.when(doing()))?.is_some();
         Ok(cluster_ip(&service).filter(|_| served))
+    }
+
+    pub(crate) async fn has_service(&self, volume: VolumeId) -> Result<bool> {
+        Ok(self.find(volume).await?.is_some())
+    }
+
+    /// Recreates a deleted Service at the address that its users have mounted. Returns whether it did.
+    pub(crate) async fn restore(
+        &self,
+        volume: VolumeId,
+        address: IpAddr,
+        users: Vec<User>,
+        published_to: String,
+    ) -> Result<bool> {
+        let doing = || format!("recreate the Service {}", name(volume));
+        let (Some(first), None) = (users.first(), self.find(volume).await?) else {
+            return Ok(false);
+        };
+        let mut record = Record::new(first.fs_type, first.server, first.secret.clone());
+        record.users = users.into_iter().map(|u| (u.node, u.usage)).collect();
+        // The last server may still run. Its successor needs another name, and must fence it.
+        (record.generation, record.node) = (1, published_to);
+        let pods = self.inner.api.own::<Pod>();
+        for pod in (pods.with_labels(&self.labels()).await).map_err(|e| e.when(doing()))? {
+            if let Some((of, generation)) = server_of(name_of(&pod))
+                && of == volume
+                && generation >= record.generation
+            {
+                (record.generation, record.node) = (generation, node_of(&pod).to_owned());
+            }
+        }
+        match self.make_service(volume, &record, Some(address)).await {
+            Ok(_) => Ok(true),
+            // Another controller came first, and has taken the address.
+            Err(_) if self.has_service(volume).await? => Ok(false),
+            Err(error) => Err(error.when(doing())),
+        }
     }
 
     /// Refuses to share a volume that somebody has in another way, and forgets the wish.
@@ -443,6 +480,7 @@ impl Shares {
         &self,
         volume: VolumeId,
         record: &Record,
+        address: Option<IpAddr>,
     ) -> std::result::Result<Service, ApiError> {
         let service = json!({
             "apiVersion": "v1",
@@ -453,7 +491,10 @@ impl Shares {
                 "annotations": record.annotation(),
             },
             // No selector: the controller says where it leads.
-            "spec": { "ports": [{ "name": "nfs", "port": crate::mounter::nfs::NFS_PORT, "protocol": "TCP" }] },
+            "spec": {
+                "clusterIP": address,
+                "ports": [{ "name": "nfs", "port": crate::mounter::nfs::NFS_PORT, "protocol": "TCP" }],
+            },
         });
         self.inner.api.own().create(&service).await
     }

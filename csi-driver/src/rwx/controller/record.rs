@@ -91,7 +91,7 @@ impl Record {
         record.ok_or_else(|| {
             Error::Precondition(format!(
                 "the annotation {ANNOTATION} of the Service {name} is missing or malformed: \
-                 stop the pods that use the volume, then delete the Service"
+                 delete the Service, and it is recreated"
             ))
         })
     }

@@ -53,6 +53,19 @@ pub fn run(release: &Release<'_>) {
 
     cluster.power_on(STORAGE_WORKER);
     release.wait_healthy();
+    // The mounts also outlive their Services, which take the servers with them.
+    let servers = "pods --all-namespaces --selector csi.ashlar.io/share";
+    let old = kubectl.items(servers);
+    kubectl.finish("delete services --all-namespaces --selector csi.ashlar.io/share");
+    wait_until("the servers of the new Services", || {
+        let new = kubectl.items(servers);
+        let is_new = |pod| old.iter().all(|o| &o["metadata"]["uid"] != pod);
+        let uids = new.iter().map(|pod| &pod["metadata"]["uid"]);
+        (uids.filter(|uid| is_new(*uid)).count() == writers.len()).then_some(())
+    });
+    for writer in &writers {
+        writer.wait_progress(DISKLESS_WORKER, 10);
+    }
     let rivals = writers.each_ref().map(|writer| {
         let rival = pod(&format!("rival-{}", writer.name), writer.name);
         kubectl.apply(&pinned(rival.clone(), STORAGE_WORKER));

@@ -23,6 +23,7 @@ use csi_driver::rpc::volume_capability::access_mode::Mode;
 use csi_driver::rpc::{self, CreateVolumeRequest};
 use rustix::process::Signal;
 use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -640,4 +641,54 @@ fn a_server_avoids_unfit_nodes_and_its_absence_shows() {
     wait_until("the end of the condition", LIMIT, || {
         (!is_unserved()).then_some(())
     });
+}
+
+#[test]
+fn a_deleted_service_returns_with_the_address_that_is_mounted() {
+    let Some(_network) = prepare() else { return };
+    let world = World::new(2);
+    let volume = world.make("files");
+    let csi = json!({ "driver": "csi.ashlar.io", "volumeHandle": volume });
+    let spec =
+        json!({ "csi": csi, "capacity": { "storage": "1Gi" }, "accessModes": ["ReadWriteMany"] });
+    let persistent = json!({ "metadata": { "name": "files" }, "spec": spec });
+    world.api.create("persistentvolumes", &persistent);
+    for node in ["node-1", "node-2"] {
+        let source = json!({ "persistentVolumeName": "files" });
+        let spec = json!({ "attacher": "csi.ashlar.io", "nodeName": node, "source": source });
+        let digest = Sha256::digest(format!("{volume}csi.ashlar.io{node}"));
+        let name = format!("csi-{}", hex::encode(digest));
+        let attachment = json!({ "metadata": { "name": name }, "spec": spec });
+        world.api.create("volumeattachments", &attachment);
+        let context = json!({ "shareAddress": world.publish(0, &volume, node) });
+        let status = json!({ "status": { "attached": true, "attachmentMetadata": context } });
+        (world.api).patch("volumeattachments", &format!("{name}/status"), &status);
+    }
+    let (pod, _) = wait_until("a server", LIMIT, || world.server(&volume));
+    let mut client = world.client(&pod);
+    client.write_stamp(3, 1).unwrap();
+    client.flush().unwrap();
+    drop(client);
+
+    // Without a publication, nothing else keeps a new user from starting afresh.
+    world.cluster.ok(&["volume", "unpublish", "files", "--yes"]);
+    // Kubernetes deletes what the Service owns.
+    let name = format!("ashlar-share-{volume}");
+    let before = world.api.get("services", &name).unwrap();
+    world.api.remove("services", &name);
+    world.api.remove("endpointslices", &name);
+    assert!(world.api.evict(&pod));
+    assert_eq!(
+        world.publish(1, &volume, "node-3"),
+        before["spec"]["clusterIP"]
+    );
+    world.unpublish(1, &volume, "node-3");
+    let (_, next, node) = world.next_server(&volume, &pod);
+    let after = world.api.get("services", &name).unwrap();
+    assert_eq!(after["spec"]["clusterIP"], before["spec"]["clusterIP"]);
+    let record = after["metadata"]["annotations"]["csi.ashlar.io/share"].as_str();
+    let record: Value = serde_json::from_str(record.unwrap()).unwrap();
+    assert_eq!(record["users"], json!({ "node-1": "rw", "node-2": "rw" }));
+    assert_eq!(world.published("files"), [node]);
+    assert_eq!(world.client(&next).read_stamp(3).unwrap(), 1);
 }
