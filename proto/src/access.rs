@@ -259,6 +259,7 @@ pub const PROCEDURES: &[Procedure] = &[
     changes("ashlar.control.v1.Schedules/ModifyVolume", CONTROLLERS),
     reads("ashlar.control.v1.Schedules/ListRetentions", BACKUP_WORKERS),
     reads("ashlar.control.v1.Schedules/HoldPoints", CONTROLLERS),
+    changes("ashlar.control.v1.Schedules/CancelRun", ADMINS),
     reads("ashlar.raft.v1.Raft/AppendEntries", MEMBERS),
     reads("ashlar.raft.v1.Raft/Vote", MEMBERS),
     reads("ashlar.raft.v1.Raft/TransferLeader", MEMBERS),

@@ -35,13 +35,18 @@ pub enum ScheduleCommand {
     },
     /// Change a schedule. Omitted settings, and its snapshots and backups, are kept
     Update(UpdateArgs),
-    /// Delete a schedule. Its snapshots and backups are kept
+    /// Delete a schedule. Its snapshots and backups are kept, and a running backup continues
     Delete {
         /// Schedule name
         schedule: String,
         /// Skip the confirmation prompt
         #[arg(short, long)]
         yes: bool,
+    },
+    /// Cancel a backup run that is queued or running. It counts as failed, and later runs take place
+    Cancel {
+        /// Schedule name
+        schedule: String,
     },
     /// Pause a schedule
     Pause {
@@ -309,6 +314,7 @@ pub async fn run(command: &ScheduleCommand, context: &mut Context) -> Result<()>
         ScheduleCommand::Show { schedule } => show(schedule, context).await,
         ScheduleCommand::Update(args) => update(args, context).await,
         ScheduleCommand::Delete { schedule, yes } => delete(schedule, *yes, context).await,
+        ScheduleCommand::Cancel { schedule } => cancel(schedule, context).await,
         ScheduleCommand::Pause { schedule } => pause(schedule, true, context).await,
         ScheduleCommand::Resume { schedule } => pause(schedule, false, context).await,
     }
@@ -531,6 +537,44 @@ async fn delete(name: &str, yes: bool, context: &mut Context) -> Result<()> {
         &view,
         &format!("deleted schedule {name}; its snapshots and backups are kept"),
     )
+}
+
+async fn cancel(name: &str, context: &mut Context) -> Result<()> {
+    let doing = format!("cancel the run of schedule {name:?}");
+    let request = pb::ListSchedulesRequest {
+        name: name.to_owned(),
+    };
+    let metadata = &mut context.metadata;
+    let listed = metadata.call(&doing, request, async |mut c, q| c.list_schedules(q).await);
+    let schedule = listed.await?.schedules.pop().unwrap_or_default();
+    let is_unfinished = |run: &pb::ScheduleRun| run.ended_unix_ms == 0;
+    if schedule.backup_url.is_empty() || !schedule.last.as_ref().is_some_and(is_unfinished) {
+        let message = format!("schedule {name:?} has no queued or running backup");
+        return Err(CliError::conflict(message));
+    }
+    let request = control::CancelRunRequest {
+        request_id: request_id(),
+        name: name.to_owned(),
+        run: Some(pb::BackupRunId {
+            schedule_id: schedule.schedule_id,
+            number: schedule.runs,
+        }),
+    };
+    let send = |channel| {
+        let request = request.clone();
+        async move { SchedulesClient::new(channel).cancel_run(request).await }
+    };
+    let ended = metadata.call_any_service(&doing, send).await?;
+    if ended.last.as_ref().is_some_and(is_unfinished) {
+        let message = format!("the run of schedule {name:?} has ended, but another one has begun");
+        return Err(CliError::conflict(message).hint("run the command again to cancel that one"));
+    }
+    let view = view_of(&ended, context).await?;
+    let sentence = format!(
+        "the run of schedule {name} has ended; next run: {}",
+        view.next()
+    );
+    context.output.done(&view, &sentence)
 }
 
 async fn pause(name: &str, paused: bool, context: &mut Context) -> Result<()> {

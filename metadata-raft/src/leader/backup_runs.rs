@@ -238,6 +238,14 @@ impl BackupRuns {
         self.runs.retain(|run| run.id != *id);
     }
 
+    /// Fails a run, unless it has ended.
+    pub fn cancel(&mut self, id: &BackupRunId) {
+        if let Some(run) = self.runs.iter_mut().find(|run| run.id == *id) {
+            let cancelled = || End::Failed("cancelled by an administrator".to_owned());
+            run.end.get_or_insert_with(cancelled);
+        }
+    }
+
     /// Sends a claimed run's job with its worker's next poll.
     pub fn start(&mut self, id: &BackupRunId, job: pb::BackupJob) {
         if let Some(run) = self.runs.iter_mut().find(|run| run.id == *id) {

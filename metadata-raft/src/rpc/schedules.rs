@@ -1,12 +1,13 @@
 //! Schedule RPCs, and the poll of backup workers. `reconcilers::schedule` starts the runs.
 
 use std::collections::{BTreeSet, HashMap};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use ashlar_platform::input::url;
 use ashlar_proto::class_schedule;
 use ashlar_proto::ids::{SnapshotId, VolumeId};
 use ashlar_proto::rpc::metadata as pb;
+use ashlar_proto::unstable::control::CancelRunRequest;
 use ashlar_proto::unstable::retention::{ClassRule, KeepFor};
 use ashlar_proto::unstable::settings::RESTORED_FROM;
 use tonic::Status;
@@ -115,6 +116,32 @@ pub(crate) async fn delete_schedule(
     };
     cx.consensus.propose(command).await?;
     Ok(pb::DeleteScheduleResponse {})
+}
+
+/// The run's task records the end, and the next poll releases its worker (J2).
+pub(crate) async fn cancel_run(
+    cx: &Context,
+    request: CancelRunRequest,
+) -> Result<pb::Schedule, Fault> {
+    const WAIT: Duration = Duration::from_secs(2);
+    const PAUSE: Duration = Duration::from_millis(100);
+    let id = request.run.unwrap_or_default();
+    let is_unfinished = |schedule: &Schedule| {
+        let outcome = schedule.last.as_ref().map(|run| &run.outcome);
+        (&schedule.id.0[..], schedule.runs) == (&id.schedule_id[..], id.number)
+            && matches!(outcome, Some(Outcome::Waiting | Outcome::Running))
+    };
+    cx.consensus.linearize().await?;
+    let began = Instant::now();
+    while (cx.consensus.state().schedules().get(&request.name)).is_some_and(is_unfinished) {
+        if began.elapsed() >= WAIT {
+            return Err(Status::unavailable("the run has not ended yet; try again").into());
+        }
+        // Repeated, because a new leader may not have adopted the run yet.
+        cx.leader.backup_runs().cancel(&id);
+        tokio::time::sleep(PAUSE).await;
+    }
+    one_schedule(cx, &request.name)
 }
 
 pub(crate) async fn poll_backup_runs(

@@ -172,6 +172,7 @@ routed_control!(Schedules {
     retention::modify_volume: ModifyVolumeRequest => Volume;
     retention::list_retentions: ListRetentionsRequest => ListRetentionsResponse;
     retention::hold_points: HoldPointsRequest => HoldPointsResponse;
+    schedules::cancel_run: CancelRunRequest => Schedule;
 });
 
 routed_control!(Shares {

@@ -83,7 +83,16 @@ async fn round(cx: &Arc<Context>, tasks: &mut Tasks) -> Option<()> {
                 continue;
             }
             Due::Overlaps(due) => {
-                let reason = "the previous run was still in progress; run the schedule less often";
+                let reason = match schedule.last.as_ref().map(|run| &run.outcome) {
+                    Some(Outcome::Waiting) => {
+                        "the previous run still waited for a backup worker; see \
+                         `ashlar schedule list` for the runs that occupy them"
+                    }
+                    _ => {
+                        "the previous run was still in progress; run the schedule less often, or \
+                         `ashlar schedule cancel` a run that is stuck"
+                    }
+                };
                 record::skip(cx, &schedule, due, reason).await?;
                 continue;
             }

@@ -302,6 +302,18 @@ impl Scoped for control::UpdateScheduleRequest {
     }
 }
 
+impl Scoped for control::CancelRunRequest {
+    const METHOD: &'static str = "ashlar.control.v1.Schedules/CancelRun";
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::changes(
+            self,
+            &self.request_id,
+            Object::Named("schedule", &self.name),
+        )
+    }
+}
+
 impl Scoped for control::ModifyVolumeRequest {
     const METHOD: &'static str = "ashlar.control.v1.Schedules/ModifyVolume";
 

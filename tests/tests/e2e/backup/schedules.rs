@@ -292,6 +292,45 @@ fn a_backup_run_survives_missing_and_lost_workers_and_a_leader_change() {
 }
 
 #[test]
+fn a_stuck_run_can_be_cancelled_and_frees_its_worker() {
+    let cluster = Cluster::up(ClusterSpec {
+        environment: &[("ASHLAR_BACKUP_WORKER", "external")],
+        ..ClusterSpec::default()
+    });
+    cluster.volume("v", "4MiB", 3);
+    let (fifo, key) = (cluster.scratch("fifo"), cluster.scratch("key"));
+    run_ok("mkfifo", &[&fifo]);
+    std::fs::write(&key, [5; 32]).unwrap();
+    let mut command = cluster.command(&binary("ashlar"));
+    command.args(["backup", "worker", "--concurrency=1"]);
+    command.args(["--metadata", &cluster.metadata()]);
+    let worker = Worker {
+        process: Helper(command.spawn().unwrap()),
+        key: fifo.clone(),
+    };
+    let create = |name: &str, key: &PathBuf| {
+        let url = format!("--backup-to=file://{}", cluster.scratch(name).display());
+        let key = format!("--key-file={}", key.display());
+        let rule = ["--cron=* * * * *", "--volume=v", "--keep=1"];
+        cluster.ok(&[&["schedule", "create", name, &url, &key], &rule[..]].concat());
+    };
+    // Nobody writes its key.
+    create("stuck", &fifo);
+    let _run = wait_until("the run reads its key", SOON, || worker.blocked_run());
+    create("other", &key);
+    cluster.ok(&["schedule", "pause", "stuck"]);
+
+    let last = &json(&cluster, "schedule cancel stuck")["last"];
+    assert_eq!(last["outcome"], "failed");
+    assert!(last.to_string().contains("cancelled"), "{last}");
+    let again = cluster.ashlar(&["schedule", "cancel", "stuck"]);
+    assert_eq!(again.status.code(), Some(4));
+    wait_until("a run of the other schedule", SOON, || {
+        (shown(&cluster, "other")["last"]["outcome"] == "done").then_some(())
+    });
+}
+
+#[test]
 fn an_unresponsive_client_fails_only_the_backup_of_its_own_volume() {
     let cluster = Cluster::up(ClusterSpec {
         members: 1,

@@ -34,6 +34,10 @@ phrases! {
         let verb = if r.paused { ("pause", "paused") } else { ("resume", "resumed") };
         Phrase::new(verb, format!("schedule {}", name(&r.name)))
     };
+    control::CancelRunRequest: |r, _| {
+        let number = r.run.as_ref().map_or(0, |run| run.number);
+        Phrase::new(("cancel", "cancelled"), format!("run {number} of schedule {}", name(&r.name)))
+    };
     pb::DeleteScheduleRequest: |r, _| Phrase::new(DELETE, format!("schedule {}", name(&r.name)));
     pb::RequestBackupRequest: |r, names| backup(&r.request.clone().unwrap_or_default(), names);
     pb::EnableMirrorRequest: |r, names| {
