@@ -285,10 +285,14 @@ impl ReplicationService {
             )));
         }
         if !is_split && mirror.role() == MirrorRole::Standby {
-            return Ok(matches!(
-                mirror.state(),
-                MirrorState::Mirroring | MirrorState::HandedOver
-            ));
+            return match mirror.problem.is_empty() {
+                true => Ok(is_healthy(&mirror)),
+                false => Err(pending(&mirror, "it does not follow its peer")),
+            };
+        }
+        // Upstream reports success as a resync that has begun. Only a worker reports a silence.
+        if is_split && (mirror.peer_silence_ms.is_none() || is_peer_lost(&mirror)) {
+            return Err(pending(&mirror, "the resync cannot begin"));
         }
         let request = pb::ResyncMirrorRequest {
             request_id: request_id(),
@@ -303,12 +307,18 @@ impl ReplicationService {
     }
 }
 
+fn is_healthy(mirror: &pb::Mirror) -> bool {
+    let is_following = matches!(
+        mirror.state(),
+        MirrorState::Mirroring | MirrorState::HandedOver
+    );
+    is_following && mirror.problem.is_empty()
+}
+
 fn info(mirror: &pb::Mirror) -> rpc::GetVolumeReplicationInfoResponse {
     let status = match mirror.state() {
         MirrorState::SplitBrain => Health::Error,
-        MirrorState::Mirroring | MirrorState::HandedOver if mirror.problem.is_empty() => {
-            Health::Healthy
-        }
+        _ if is_healthy(mirror) => Health::Healthy,
         _ => Health::Degraded,
     };
     let duration = mirror

@@ -61,6 +61,8 @@ fn a_promotion_invites_force_only_once_the_peer_is_lost() {
     wait_until("the peer to count as lost", LIMIT, || {
         (promote(1, false) == Err(Code::FailedPrecondition)).then_some(())
     });
+    let stalled = call!(1, resync_volume, ResyncVolumeRequest { force: true });
+    assert_eq!(stalled, Err(Code::Aborted));
     wait_until("the forced promotion", LIMIT, || promote(1, true).ok());
     data.scatter(&b.cluster, "pvc-1", 100, 2);
 
@@ -70,7 +72,10 @@ fn a_promotion_invites_force_only_once_the_peer_is_lost() {
         call!(0, demote_volume, DemoteVolumeRequest {}).ok()
     });
     assert_eq!(resync(false), Err(Code::FailedPrecondition));
-    wait_until("the resync", LIMIT, || resync(true).unwrap().then_some(()));
+    wait_until("the resync", LIMIT, || match resync(true) {
+        Err(Code::Aborted) => None,
+        ready => ready.unwrap().then_some(()),
+    });
     wait_until("the demotion", LIMIT, || {
         call!(1, demote_volume, DemoteVolumeRequest {}).ok()
     });
