@@ -119,6 +119,22 @@ impl Metadata {
         }
     }
 
+    /// The volume of a complete snapshot, even if it is deleted.
+    pub(super) async fn volume_of_snapshot(&self, id: SnapshotId) -> Result<Option<pb::Volume>> {
+        let request = pb::ViewSnapshotRequest {
+            snapshot_id: id.to_vec(),
+            follows_splits: true,
+            ..Default::default()
+        };
+        let doing = format!("find the volume of snapshot {id}");
+        let answer = self.ask(&doing, request, async |mut c, q| c.view_snapshot(q).await);
+        match answer.await {
+            Ok(view) => Ok(view.volume),
+            Err(error) if error.code() == tonic::Code::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Whether a complete snapshot has this name.
     pub async fn has_snapshot(&self, name: &str) -> Result<bool> {
         let request = pb::GetSnapshotRequest {

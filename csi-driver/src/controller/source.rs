@@ -90,19 +90,11 @@ impl Source {
         }
     }
 
-    /// Refuses a copy that would be used otherwise than its source: it shares the source's bytes, encrypted or not. Where the
-    /// source's volume is gone, the node refuses instead.
+    /// Refuses a copy that would be used otherwise than its source: it shares the source's bytes, encrypted or not.
     pub(super) async fn check_encryption(self, metadata: &Metadata, encrypted: bool) -> Result<()> {
         let volume = match self {
-            Self::Volume(id) => Some(id),
-            Self::Snapshot(id) => {
-                let snapshot = metadata.snapshot(id).await?;
-                snapshot.and_then(|s| VolumeId::from_slice(&s.volume_id))
-            }
-        };
-        let volume = match volume {
-            Some(id) => metadata.volume(id).await?,
-            None => None,
+            Self::Volume(id) => metadata.volume(id).await?,
+            Self::Snapshot(id) => metadata.volume_of_snapshot(id).await?,
         };
         check_encryption(volume.map(|v| is_encrypted(&v.labels)), encrypted)
     }

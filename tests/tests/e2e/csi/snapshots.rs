@@ -332,20 +332,30 @@ fn a_copy_is_encrypted_if_and_only_if_its_source_is() {
         assert_eq!(secret.volume_context["encryption"], "luks2");
         let plain = volume(&mut c, "plain").await;
         let snapshot_id = taken(&mut c, "s", &secret.volume_id).await.snapshot_id;
+        let volume_id = volume(&mut c, "deleted").await;
+        let orphan = taken(&mut c, "orphan", &volume_id).await.snapshot_id;
+        let delete = rpc::DeleteVolumeRequest {
+            volume_id,
+            ..Default::default()
+        };
+        c.delete_volume(delete).await.unwrap();
         let of_volume = |id: &str| {
             let volume_id = id.to_owned();
             volume_content_source::Type::Volume(volume_content_source::VolumeSource { volume_id })
         };
-        let of_snapshot =
+        let [of_snapshot, of_orphan] = [snapshot_id, orphan].map(|snapshot_id| {
             volume_content_source::Type::Snapshot(volume_content_source::SnapshotSource {
                 snapshot_id,
-            });
+            })
+        });
         for (name, source, parameters, good) in [
             ("a", of_volume(&secret.volume_id), &encrypted[..], true),
             ("b", of_volume(&secret.volume_id), &[], false),
             ("c", of_volume(&plain), &encrypted[..], false),
             ("d", of_snapshot.clone(), &encrypted[..], true),
             ("e", of_snapshot, &[], false),
+            ("f", of_orphan.clone(), &encrypted[..], false),
+            ("g", of_orphan, &[], true),
         ] {
             let mut request = create(name, GIB, parameters);
             request.volume_content_source = Some(rpc::VolumeContentSource {
