@@ -119,6 +119,38 @@ async fn longest_silent(report: &HealthReport, context: &mut Context) -> Vec<u64
         .collect()
 }
 
+/// The view of each member that responds, and whether it holds the feature level.
+type Answers = BTreeMap<u64, (pb::Cluster, bool)>;
+
+async fn ask_members(cluster: &pb::Cluster, context: &Context) -> Result<Answers> {
+    let mut answers = Answers::new();
+    for member in &cluster.members {
+        let tls = context.metadata.tls().cloned();
+        let mut alone = Metadata::new(vec![member.address.clone()], MEMBER_TIMEOUT, tls)?;
+        let request = pb::GetClusterRequest {};
+        let call = alone.call("query a member", request, async |mut c, q| {
+            let response = c.get_cluster(q).await?;
+            let holds = holds_level(&response);
+            Ok(response.map(|cluster| (cluster, holds)))
+        });
+        answers.extend(call.await.ok().map(|answer| (member.id, answer)));
+    }
+    Ok(answers)
+}
+
+/// The view of the latest term that has a leader. A member whose disk hangs, or that is cut off,
+/// keeps its last view.
+fn current(first: pb::Cluster, answers: &Answers) -> pb::Cluster {
+    let rank = |view: &pb::Cluster| (view.leader_id != 0, view.term);
+    let views = answers.values().map(|(view, _)| view);
+    let newer =
+        views.filter(|view| view.cluster_id == first.cluster_id && rank(view) > rank(&first));
+    newer
+        .max_by_key(|view| rank(view))
+        .cloned()
+        .unwrap_or(first)
+}
+
 async fn show_from_leader(context: &mut Context) -> Result<()> {
     let cluster = context.metadata.cluster().await?;
     // These two wait for a new leader's first heartbeats, which the lists need too.
@@ -129,7 +161,8 @@ async fn show_from_leader(context: &mut Context) -> Result<()> {
     };
     let nodes = context.metadata.nodes().await?;
     let disks = context.metadata.disks().await?;
-    let mut view = build(cluster, &nodes, &disks, &volumes);
+    let mut answers = ask_members(&cluster, context).await?;
+    let mut view = build(current(cluster, &answers), &nodes, &disks, &volumes);
     let mut down = Vec::new();
     match health {
         Ok(Health {
@@ -150,15 +183,7 @@ async fn show_from_leader(context: &mut Context) -> Result<()> {
     let mut held_by = Vec::new();
     for member in &mut view.members {
         member.down = down.contains(&member.id);
-        let tls = context.metadata.tls().cloned();
-        let mut alone = Metadata::new(vec![member.address.clone()], MEMBER_TIMEOUT, tls)?;
-        let request = pb::GetClusterRequest {};
-        let call = alone.call("query a member", request, async |mut c, q| {
-            let response = c.get_cluster(q).await?;
-            let holds = holds_level(&response);
-            Ok(response.map(|cluster| (cluster, holds)))
-        });
-        if let Ok((answer, holds)) = call.await {
+        if let Some((answer, holds)) = answers.remove(&member.id) {
             member.release = answer.release;
             member.speaks_level = answer.speaks_level.max(1);
             held_by.extend(holds.then_some(member.id));
@@ -424,4 +449,24 @@ fn build(
         view.health = ClusterHealth::Degraded;
     }
     view
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_with_an_old_view_does_not_name_the_leader() {
+        let view = |term, leader_id| pb::Cluster {
+            term,
+            leader_id,
+            ..Default::default()
+        };
+        // A former leader, its successor, and a candidate that is cut off.
+        let views = [view(1, 1), view(2, 2), view(9, 0)];
+        let answers = Answers::from_iter((1..).zip(views.clone().map(|view| (view, false))));
+        for first in views {
+            assert_eq!(current(first, &answers), view(2, 2));
+        }
+    }
 }
