@@ -81,7 +81,22 @@ pub fn make_directory(path: &Path) -> Result<()> {
         .recursive(true)
         .mode(DIRECTORY_MODE)
         .create(path)
-        .map_err(|e| Error::system(format!("create directory {}", path.display()), e))
+        .map_err(|e| directory_error(path, e))
+}
+
+/// In the driver's container, only the kubelet's directory is writable.
+fn directory_error(path: &Path, error: std::io::Error) -> Error {
+    let text = path.to_string_lossy();
+    let root = ["/plugins/kubernetes.io/", "/pods/"]
+        .iter()
+        .find_map(|below| text.split_once(below));
+    match root.filter(|_| error.kind() == std::io::ErrorKind::ReadOnlyFilesystem) {
+        Some((root, _)) => Error::Precondition(format!(
+            "the driver cannot write below the kubelet's directory {root}: set the chart's \
+             csi.kubeletDir to it, unless the node's file system is read-only"
+        )),
+        None => Error::system(format!("create directory {text}"), error),
+    }
 }
 
 /// Makes an empty file, and the directories above it.
@@ -282,5 +297,19 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         assert!(device_number(file.path()).is_err());
         assert!(device_number(Path::new("/absent")).is_err());
+    }
+
+    #[test]
+    fn an_unshared_kubelet_directory_is_named_with_its_setting() {
+        for below in [
+            "plugins/kubernetes.io/csi/d/1/globalmount",
+            "pods/1/volumes",
+        ] {
+            let path = Path::new("/var/snap/kubelet").join(below);
+            let error = |errno: rustix::io::Errno| directory_error(&path, errno.into()).to_string();
+            let advice = "/var/snap/kubelet: set the chart's csi.kubeletDir";
+            assert!(error(rustix::io::Errno::ROFS).contains(advice));
+            assert!(!error(rustix::io::Errno::NOSPC).contains(advice));
+        }
     }
 }

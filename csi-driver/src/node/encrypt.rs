@@ -60,8 +60,8 @@ fn plan(
         (pb::FormatState::Formatted, Found::Nothing) => {
             return Err(
                 "it was formatted, but no LUKS header was found: the header is corrupt or was \
-                 overwritten, so the data cannot be decrypted; restore the volume from a \
-                 snapshot or a backup",
+                 overwritten, so the data cannot be decrypted. If retries fail too, restore the \
+                 volume from a snapshot or a backup",
             );
         }
         (_, Found::Nothing) => match has_data {

@@ -102,7 +102,7 @@ pub(super) fn plan(
         )),
         Found::Nothing if state == pb::FormatState::Formatted => Err(
             "it was formatted, but no file system was found: it is corrupt or was \
-             overwritten; restore it, or repair it manually"
+             overwritten. If retries fail too, restore it, or repair it manually"
                 .to_owned(),
         ),
         Found::Nothing => match (has_data, wanted.read_only) {

@@ -191,8 +191,12 @@ impl State {
         if volume.layers.live.len() >= validate::SNAPSHOTS_MAX {
             return Err(Refusal::exhausted(format!(
                 "volume {name} has {} snapshots, the maximum; delete some (`ashlar snapshot list \
-                 {name}`)",
-                validate::SNAPSHOTS_MAX
+                 {name}`){}",
+                validate::SNAPSHOTS_MAX,
+                match self.clones_of(volume.id, None).next() {
+                    Some(_) => ". The base of each clone counts, until `ashlar volume flatten`",
+                    None => "",
+                }
             )));
         }
         let kept = self.snapshots.of_volume(volume.id, SnapshotId::NIL).count();
