@@ -2,7 +2,7 @@
 //!
 //! Invariants: every message names the cluster and the member that it is meant for, so that a reused
 //! address cannot mix clusters; snapshots travel on a connection of their own; a connection on which nothing
-//! comes back is given up, and the next one goes to where the member's name leads then.
+//! comes back is given up, and the next one goes to where the member's name leads then. So is a connection that reached another member.
 //!
 //! A member may have moved. Where `--bootstrap` gives another address than the membership records,
 //! a message that fails at one of the two sends the next message to the other.
@@ -147,14 +147,14 @@ impl NetworkFactory {
     }
 
     fn route(&self, target: MemberId, address: &str) -> Option<Route> {
-        let channel = channel(address, self.tls.as_ref()).inspect_err(|error| {
+        let client = client(address, self.tls.as_ref()).inspect_err(|error| {
             tracing::error!(member = target, address, %error, "member has no usable address");
         });
-        let client = Client::new(channel.ok()?)
-            .max_decoding_message_size(VALUE_BYTES_MAX)
-            .max_encoding_message_size(VALUE_BYTES_MAX);
-        let address = address.to_owned();
-        Some(Route { address, client })
+        Some(Route {
+            address: address.to_owned(),
+            tls: self.tls.clone(),
+            client: Mutex::new(client.ok()?),
+        })
     }
 }
 
@@ -188,7 +188,29 @@ pub struct Peer {
 
 struct Route {
     address: String,
-    client: Client,
+    tls: Option<Arc<Tls>>,
+    client: Mutex<Client>,
+}
+
+impl Route {
+    fn client(&self) -> MutexGuard<'_, Client> {
+        self.client.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// After a refusal by the wrong receiver, the next message resolves the name again.
+    fn note(&self, status: &tonic::Status) {
+        if status.code() == tonic::Code::FailedPrecondition
+            && let Ok(fresh) = client(&self.address, self.tls.as_ref())
+        {
+            *self.client() = fresh;
+        }
+    }
+}
+
+fn client(address: &str, tls: Option<&Arc<Tls>>) -> Result<Client, tonic::transport::Error> {
+    Ok(Client::new(channel(address, tls)?)
+        .max_decoding_message_size(VALUE_BYTES_MAX)
+        .max_encoding_message_size(VALUE_BYTES_MAX))
 }
 
 fn unreachable(error: impl ToString) -> RPCError<TypeConfig> {
@@ -201,7 +223,7 @@ fn network(error: impl ToString) -> RPCError<TypeConfig> {
 
 fn failed(status: &tonic::Status) -> RPCError<TypeConfig> {
     match status.code() {
-        tonic::Code::Unavailable => unreachable(status),
+        tonic::Code::Unavailable | tonic::Code::FailedPrecondition => unreachable(status),
         _ => network(status),
     }
 }
@@ -253,7 +275,9 @@ impl Peer {
             route,
             succeeded: false,
         };
-        let reply = within(patience, send(route.client.clone())).await;
+        let sent = send(route.client().clone());
+        let sent = async { sent.await.inspect_err(|status| route.note(status)) };
+        let reply = within(patience, sent).await;
         attempt.succeeded = reply.is_ok();
         reply
     }
@@ -308,7 +332,7 @@ impl Peer {
             Ok::<_, std::io::Error>(())
         });
         let stream = tokio_stream::wrappers::ReceiverStream::new(receiver);
-        let mut client = self.route()?.client.clone();
+        let mut client = self.route()?.client().clone();
         let reply = client
             .install_snapshot(stream)
             .await

@@ -68,6 +68,17 @@ pub(crate) async fn add_member(
         )
     })?
     .map_err(write_fault)?;
+    // openraft counts a learner as caught up if the log is short, even if it never responded.
+    if !missing_from_quorum(cx, &BTreeSet::from([request.id]))
+        .await?
+        .is_empty()
+    {
+        return Err(Status::failed_precondition(format!(
+            "member {} does not respond at {}; check its --advertise address and name resolution",
+            request.id, request.address
+        ))
+        .into());
+    }
     voters.insert(request.id);
     check_quorum(cx, &voters).await?;
     let add = ChangeMembers::AddVoterIds(BTreeSet::from([request.id]));
@@ -117,20 +128,10 @@ pub(crate) async fn remove_member(
 
 /// Rejects a change whose new voters have no quorum. It could neither complete nor be undone.
 async fn check_quorum(cx: &Context, voters: &BTreeSet<MemberId>) -> Result<(), Fault> {
-    let asked = Instant::now();
-    let answers = |seen: &RaftMetrics<TypeConfig>| {
-        let silent = silent(seen, voters, asked).len();
-        2 * silent < voters.len()
-    };
-    let answer = cx.consensus.raft().wait(Some(ANSWER_DEADLINE));
-    if answer.metrics(answers, "quorum responds").await.is_ok() {
+    let silent = missing_from_quorum(cx, voters).await?;
+    if silent.is_empty() {
         return Ok(());
     }
-    if !cx.consensus.is_leader() {
-        return Err(Fault::NotLeader);
-    }
-    let metrics = cx.consensus.raft().metrics();
-    let silent = silent(&metrics.borrow_watched(), voters, asked);
     let silent: Vec<String> = silent.iter().map(u64::to_string).collect();
     Err(Status::failed_precondition(format!(
         "the new membership would have no quorum, because these members do not respond: {}. Start \
@@ -138,6 +139,27 @@ async fn check_quorum(cx: &Context, voters: &BTreeSet<MemberId>) -> Result<(), F
         silent.join(", ")
     ))
     .into())
+}
+
+/// The silent members, or none if a majority responds.
+async fn missing_from_quorum(
+    cx: &Context,
+    voters: &BTreeSet<MemberId>,
+) -> Result<Vec<MemberId>, Fault> {
+    let asked = Instant::now();
+    let answers = |seen: &RaftMetrics<TypeConfig>| {
+        let silent = silent(seen, voters, asked).len();
+        2 * silent < voters.len()
+    };
+    let answer = cx.consensus.raft().wait(Some(ANSWER_DEADLINE));
+    if answer.metrics(answers, "quorum responds").await.is_ok() {
+        return Ok(Vec::new());
+    }
+    if !cx.consensus.is_leader() {
+        return Err(Fault::NotLeader);
+    }
+    let metrics = cx.consensus.raft().metrics();
+    Ok(silent(&metrics.borrow_watched(), voters, asked))
 }
 
 fn voters(cluster: &pb::Cluster) -> BTreeSet<MemberId> {

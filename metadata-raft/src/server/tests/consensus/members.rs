@@ -111,3 +111,45 @@ async fn members_that_all_moved_find_each_other_and_record_their_new_addresses()
         assert_eq!(pools.await.into_inner().pools[0].name, "p");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_whose_name_leads_to_another_votes_only_after_that_is_corrected() {
+    let mut cluster = Cluster::start(3).await;
+    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    // Like a name, it decides only where new connections go.
+    let (resolve, target) = tokio::sync::watch::channel(cluster.addresses[&follower]);
+    let name = tokio::net::TcpListener::bind(free_address()).await.unwrap();
+    let address = name.local_addr().unwrap().to_string();
+    tokio::spawn(async move {
+        while let Ok((mut caller, _)) = name.accept().await {
+            let target = *target.borrow();
+            tokio::spawn(async move {
+                let mut callee = tokio::net::TcpStream::connect(target).await?;
+                tokio::io::copy_bidirectional(&mut caller, &mut callee).await
+            });
+        }
+    });
+    let add = pb::AddMemberRequest {
+        request_id: request(),
+        id: 4,
+        address: address.clone(),
+    };
+    let refused = cluster.client(leader).add_member(add).await.unwrap_err();
+    assert!(refused.message().contains(&address), "{refused}");
+    let voters = |cluster: &Cluster| {
+        let view = cluster.members[&leader].member.context.consensus.cluster();
+        view.members.iter().filter(|member| member.voter).count()
+    };
+    assert_eq!(voters(&cluster), 3);
+
+    let options = Options {
+        advertise: Some(address),
+        ..cluster.options(4)
+    };
+    resolve.send_replace(options.listen);
+    let _joined = crate::unstable::start_member(options, false).await.unwrap();
+    eventually("it votes", || async {
+        (voters(&cluster) == 4).then_some(())
+    })
+    .await;
+}
