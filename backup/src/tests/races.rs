@@ -119,8 +119,8 @@ async fn garbage_is_deleted_with_few_requests() {
     let repo = Repository::open(storage, None).await.unwrap();
     let collected = gc::collect(&repo, NOW).await.unwrap();
     assert_eq!(collected.deleted_objects, 5000);
-    // Two are for the lock.
-    assert_eq!(i64::MAX - left.load(Ordering::SeqCst), 2 + 5);
+    // Two are for the lock, and two confirm that there is no manifest.
+    assert_eq!(i64::MAX - left.load(Ordering::SeqCst), 2 + 2 + 5);
     assert_eq!(objects.names().await, ["ashlar-repository"]);
 }
 

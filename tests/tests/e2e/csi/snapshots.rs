@@ -320,7 +320,7 @@ fn volumes_are_made_from_snapshots_and_volumes_and_unwind() {
 
 #[test]
 fn a_copy_is_encrypted_if_and_only_if_its_source_is() {
-    let cluster = Cluster::up(ClusterSpec::default());
+    let cluster = Cluster::up(ClusterSpec::default().with_disks("4GiB"));
     cluster.ok(&["pool", "create", "default"]);
     let driver = Driver::controller_only(&cluster, "csi");
     let runtime = tokio::runtime::Runtime::new().unwrap();
