@@ -28,8 +28,8 @@ use crate::error::{BackupError, Damage, Result};
 
 /// Where everything of a repository is, but for its description.
 const FOLDERS: [&str; 6] = ["data", "locks", "losses", "packs", "pages", "volumes"];
-/// The interval of warnings about an upload, which may be retried for an hour.
-const SLOW_UPLOAD: Duration = Duration::from_secs(60);
+/// The interval of warnings about a request. An upload may be retried for an hour.
+const SLOW_REQUEST: Duration = Duration::from_secs(60);
 
 /// Most names of a folder that are listed. With more than that nothing is done, so that none is overlooked.
 pub(super) const NAMES_MAX: usize = 1_000_000;
@@ -156,13 +156,18 @@ impl Storage {
     ) -> object_store::Result<()> {
         let (path, options) = (Path::from(name), PutOptions::from(mode));
         let upload = self.store.put_opts(&path, payload.clone(), options);
-        let warn = |waited: Duration| {
-            let (url, seconds) = (&self.url, waited.as_secs());
-            tracing::warn!("{url} has not stored {name} after {seconds} s; still trying");
-        };
-        activity::reporting_delay(upload, SLOW_UPLOAD, warn).await?;
+        self.await_response(name, upload).await?;
         activity::answered(name);
         Ok(())
+    }
+
+    /// The client library retries without a word.
+    async fn await_response<T>(&self, name: &str, request: impl Future<Output = T>) -> T {
+        let warn = |waited: Duration| {
+            let (url, seconds) = (&self.url, waited.as_secs());
+            tracing::warn!("the request to {url} for {name} has taken {seconds} s; still trying");
+        };
+        activity::reporting_delay(request, SLOW_REQUEST, warn).await
     }
 
     /// An object of at most `limit` bytes.
@@ -175,7 +180,8 @@ impl Storage {
     }
 
     async fn get_once(&self, name: &str, limit: usize) -> Result<Bytes> {
-        let answer = self.store.get(&Path::from(name)).await;
+        let path = Path::from(name);
+        let answer = self.await_response(name, self.store.get(&path)).await;
         Self::body(
             name,
             answer.map_err(|e| BackupError::storage(name, e))?,
@@ -193,7 +199,8 @@ impl Storage {
     ) -> Result<Bytes> {
         let options = GetOptions::new().with_range(Some(range.start as u64..range.end as u64));
         let path = Path::from(name);
-        let mut answer = self.store.get_opts(&path, options.clone()).await;
+        let request = self.store.get_opts(&path, options.clone());
+        let mut answer = self.await_response(name, request).await;
         if answer.is_err() {
             let found = self.head(name).await?;
             let found = found.ok_or_else(|| BackupError::Missing(name.to_owned()))?;
@@ -244,7 +251,8 @@ impl Storage {
 
     /// What the storage says of an object; `None` if there is none.
     pub(crate) async fn head(&self, name: &str) -> Result<Option<ObjectMeta>> {
-        let found = match self.store.head(&Path::from(name)).await {
+        let path = Path::from(name);
+        let found = match self.await_response(name, self.store.head(&path)).await {
             Ok(meta) => Some(meta),
             Err(object_store::Error::NotFound { .. }) => None,
             Err(e) => return Err(BackupError::storage(name, e)),

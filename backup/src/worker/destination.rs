@@ -44,8 +44,9 @@ impl Destination {
         })
     }
 
-    /// Returns `None` if the repository is missing and the job then has nothing to do.
-    pub async fn open(&self, job: &pb::BackupJob) -> Result<Option<Repository>> {
+    /// Returns `None` if the repository is missing and the job then has nothing to do. The failure
+    /// reports a repository that was deleted and is created anew.
+    pub async fn open(&self, job: &pb::BackupJob) -> Result<Option<(Repository, Option<Failure>)>> {
         let action = job.request.as_ref().map(pb::BackupRequest::action);
         let query = job.request.as_ref().and_then(|r| r.query.as_ref());
         let creates = job.create_repository
@@ -78,7 +79,17 @@ impl Destination {
             {
                 Ok(None)
             }
-            opened => Ok(Some(opened?)),
+            // Unlike a directory, a bucket is never just unmounted.
+            Err(BackupError::NoRepository(url))
+                if action.is_none() && !self.lacks_key && url.starts_with("s3:") =>
+            {
+                let message = format!(
+                    "the repository at {url} was deleted with its backups; this run has created a new one"
+                );
+                let loss = Failure::new(FailureKind::NotFound, message);
+                Ok(Some((self.location.open_or_create().await?, Some(loss))))
+            }
+            opened => Ok(Some((opened?, None))),
         }
     }
 }

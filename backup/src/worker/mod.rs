@@ -180,8 +180,8 @@ impl Worker {
             let catalog = self.catalog.clone();
             let task = Task::spawn(job.schedule.clone(), limit, move || async move {
                 let opened = async { destination?.open(&job).await };
-                let repository = match opened.await {
-                    Ok(Some(repository)) => repository,
+                let (repository, loss) = match opened.await {
+                    Ok(Some(opened)) => opened,
                     Ok(None) => return Ok(Found::default()),
                     Err(failure) => return Ok(Found::declined(failure)),
                 };
@@ -189,7 +189,17 @@ impl Worker {
                     Some(request) => {
                         request::execute(&cluster, repository, &catalog, request).await
                     }
-                    None => scheduled::execute(&cluster, repository, &job, period).await,
+                    None => {
+                        let with_loss = |failure: crate::Failure| match &loss {
+                            Some(loss) => failure.context(&loss.message),
+                            None => failure,
+                        };
+                        let found = scheduled::execute(&cluster, repository, &job, period).await;
+                        let mut found = found.map_err(with_loss)?;
+                        let failure = found.failure.map(with_loss);
+                        found.failure = failure.or(loss);
+                        Ok(found)
+                    }
                 }
             });
             self.runs.push((id, task));

@@ -91,6 +91,15 @@ impl S3Server {
         std::fs::write(meta.join("policy"), policy.to_string()).expect("a policy");
     }
 
+    /// Deletes the objects below `BUCKET/PREFIX`.
+    ///
+    /// # Panics
+    /// If there are none.
+    pub fn delete_directory(&self, path: &str) {
+        let data = self.directory.path().join("data");
+        std::fs::remove_dir_all(data.join(path)).expect("objects");
+    }
+
     /// Where it listens.
     pub fn endpoint(&self) -> String {
         format!("http://{ADDRESS}:{}", self.port)

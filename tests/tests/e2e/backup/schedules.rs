@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ashlar_tests::e2e::{
-    Cluster, ClusterSpec, Export, Helper, NbdClient, binary, run_ok, wait_until,
+    Cluster, ClusterSpec, Export, Helper, NbdClient, S3Server, binary, run_ok, wait_until,
 };
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{Pid, Signal, kill_process};
@@ -328,6 +328,45 @@ fn a_stuck_run_can_be_cancelled_and_frees_its_worker() {
     wait_until("a run of the other schedule", SOON, || {
         (shown(&cluster, "other")["last"]["outcome"] == "done").then_some(())
     });
+}
+
+#[test]
+fn a_run_reports_a_deleted_s3_repository_and_backs_up_to_a_new_one() {
+    let cluster = Cluster::up(ClusterSpec {
+        environment: &[("ASHLAR_BACKUP_WORKER", "external")],
+        ..ClusterSpec::default()
+    });
+    let Some(server) = S3Server::start(&cluster, "bucket") else {
+        return;
+    };
+    let ashlar = |line: &str| {
+        let mut command = cluster.command(&binary("ashlar"));
+        command.args(line.split(' ')).envs(server.environment());
+        command
+    };
+    cluster.volume("v", "4MiB", 3);
+    let mut worker = ashlar(&format!("backup worker --metadata {}", cluster.metadata()));
+    let _worker = Helper(worker.spawn().unwrap());
+    let rule = [
+        "--cron=* * * * *",
+        "--volume=v",
+        "--keep=2",
+        "--backup-to=s3://bucket/r",
+    ];
+    cluster.ok(&[&["schedule", "create", "s"], &rule[..]].concat());
+    let run = |outcome: &str| {
+        let last = || Some(shown(&cluster, "s")["last"].clone());
+        wait_until(outcome, SOON, || {
+            last().filter(|run| run["outcome"] == outcome)
+        })
+    };
+    run("done");
+    server.delete_directory("bucket/r");
+    let failed = run("failed").to_string();
+    assert!(failed.contains("was deleted with its backups"), "{failed}");
+    let listed = ashlar("-o json backup list --from s3://bucket/r").output();
+    let listed: Value = serde_json::from_slice(&listed.unwrap().stdout).unwrap();
+    assert!(listed[0]["id"].is_string(), "{listed}");
 }
 
 #[test]
