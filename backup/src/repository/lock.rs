@@ -168,6 +168,8 @@ impl Lock {
                 Ok(None) | Err(_) => Duration::ZERO,
             };
             if age >= STALE || break_others {
+                // After a pause of this process, `now` is too old to judge by.
+                self.check().await?;
                 self.storage.delete(&name).await?;
                 // A backup looks again before it is listed, a collection of garbage only now and then.
                 settle |= purpose != Purpose::Gc;

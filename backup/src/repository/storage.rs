@@ -207,7 +207,8 @@ impl Storage {
             if found.size <= range.start as u64 {
                 return Ok(Bytes::new());
             }
-            answer = self.store.get_opts(&path, options).await;
+            let request = self.store.get_opts(&path, options);
+            answer = self.await_response(name, request).await;
         }
         if let Ok(answer) = answer {
             match Self::body(name, answer, limit).await {
@@ -263,7 +264,8 @@ impl Storage {
 
     /// Deletes an object; one that is not there is deleted.
     pub(crate) async fn delete(&self, name: &str) -> Result<()> {
-        match self.store.delete(&Path::from(name)).await {
+        let path = Path::from(name);
+        match self.await_response(name, self.store.delete(&path)).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
             Err(e) => Err(BackupError::storage(name, e)),
         }

@@ -15,6 +15,8 @@ pub(super) struct Destination {
     location: Location,
     /// Another worker has a key for it, and this one has none.
     lacks_key: bool,
+    /// An empty one would tell claims that they have no backups (P3).
+    is_default: bool,
 }
 
 impl Destination {
@@ -38,7 +40,10 @@ impl Destination {
             };
             (location, known.schedules)
         };
+        let default = config.default_repository.as_ref();
+        let place = |location: &Location| location.url.trim_end_matches('/').to_owned();
         Ok(Self {
+            is_default: is_default || default.map(place) == Some(place(&location)),
             lacks_key: needs_key && location.key_file.is_none(),
             location,
         })
@@ -79,15 +84,18 @@ impl Destination {
             {
                 Ok(None)
             }
-            // Unlike a directory, a bucket is never just unmounted.
+            // A directory may only be unmounted.
             Err(BackupError::NoRepository(url))
-                if action.is_none() && !self.lacks_key && url.starts_with("s3:") =>
+                if !self.is_default && !self.lacks_key && url.starts_with("s3:") =>
             {
+                let repository = self.location.open_or_create().await?;
                 let message = format!(
-                    "the repository at {url} was deleted with its backups; this run has created a new one"
+                    "the repository at {url} and its backups were missing, so this run has created \
+                     a new one: it was deleted, or the endpoint is wrong"
                 );
+                tracing::warn!("{message}");
                 let loss = Failure::new(FailureKind::NotFound, message);
-                Ok(Some((self.location.open_or_create().await?, Some(loss))))
+                Ok(Some((repository, Some(loss))))
             }
             opened => Ok(Some((opened?, None))),
         }

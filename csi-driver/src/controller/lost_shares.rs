@@ -50,8 +50,14 @@ impl ControllerService {
             return Ok(());
         };
         let cache = self.attachments.of(kubernetes);
-        // A role that may not list them must not block RWX volumes.
-        let _ = tokio::time::timeout(CACHE_WAIT, cache.ready()).await;
+        let is_listed = tokio::time::timeout(CACHE_WAIT, cache.ready())
+            .await
+            .is_ok();
+        if !is_listed && !shares.has_service(volume).await? {
+            return Err(Error::Busy(
+                "the first list of VolumeAttachments".to_owned(),
+            ));
+        }
         let is_its = |a: &VolumeAttachment| {
             name_of(a) == attachment_name(volume, &kubernetes.driver_name, &a.spec.node_name)
         };

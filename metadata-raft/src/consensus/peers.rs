@@ -51,6 +51,12 @@ impl Peers {
         Ok(new)
     }
 
+    /// Makes the next use of an address resolve its name again.
+    pub(crate) fn forget(&self, address: &str) {
+        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        channels.remove(address);
+    }
+
     /// A client that accepts the largest response that a member may send.
     pub fn client(&self, address: &str) -> Result<MetadataClient<Channel>, Status> {
         let client = MetadataClient::new(self.channel(address)?);

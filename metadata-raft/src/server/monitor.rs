@@ -140,6 +140,10 @@ async fn probe(cx: &Context, cluster: &metadata::Cluster, member: &metadata::Mem
     let sent = monotonic::now();
     let response = tokio::time::timeout(PROBE_TIMEOUT, client.probe(request)).await;
     let arrived = monotonic::now();
+    // The name led to another member.
+    if matches!(&response, Ok(Err(status)) if status.code() == tonic::Code::FailedPrecondition) {
+        cx.peers.forget(&member.address);
+    }
     match response {
         // After a pause of this process, a response can beat the timer and still be old.
         Ok(response) if arrived.since(sent) <= PROBE_TIMEOUT => {

@@ -139,9 +139,9 @@ async fn ask_members(cluster: &pb::Cluster, context: &Context) -> Result<Answers
 }
 
 /// The view of the latest term that has a leader. A member whose disk hangs, or that is cut off,
-/// keeps its last view.
+/// keeps its last view. Within a term, a higher id succeeds a lower one.
 fn current(first: pb::Cluster, answers: &Answers) -> pb::Cluster {
-    let rank = |view: &pb::Cluster| (view.leader_id != 0, view.term);
+    let rank = |view: &pb::Cluster| (view.leader_id != 0, view.term, view.leader_id);
     let views = answers.values().map(|(view, _)| view);
     let newer =
         views.filter(|view| view.cluster_id == first.cluster_id && rank(view) > rank(&first));

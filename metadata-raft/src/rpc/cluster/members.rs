@@ -74,7 +74,8 @@ pub(crate) async fn add_member(
         .is_empty()
     {
         return Err(Status::failed_precondition(format!(
-            "member {} does not respond at {}; check its --advertise address and name resolution",
+            "member {0} does not respond at {1}; check its name resolution. If the address is \
+             wrong, run `ashlar cluster remove-member {0}`, and join with another id",
             request.id, request.address
         ))
         .into());

@@ -363,7 +363,7 @@ fn a_run_reports_a_deleted_s3_repository_and_backs_up_to_a_new_one() {
     run("done");
     server.delete_directory("bucket/r");
     let failed = run("failed").to_string();
-    assert!(failed.contains("was deleted with its backups"), "{failed}");
+    assert!(failed.contains("its backups were missing"), "{failed}");
     let listed = ashlar("-o json backup list --from s3://bucket/r").output();
     let listed: Value = serde_json::from_slice(&listed.unwrap().stdout).unwrap();
     assert!(listed[0]["id"].is_string(), "{listed}");

@@ -129,6 +129,23 @@ async fn a_member_whose_name_leads_to_another_votes_only_after_that_is_corrected
             });
         }
     });
+    let options = Options {
+        advertise: Some(address.clone()),
+        ..cluster.options(4)
+    };
+    let _joiner = crate::unstable::start_member(options, false).await.unwrap();
+    let members = || {
+        cluster.members[&leader]
+            .member
+            .context
+            .consensus
+            .cluster()
+            .members
+    };
+    eventually("it is listed", || async {
+        (members().len() == 4).then_some(())
+    })
+    .await;
     let add = pb::AddMemberRequest {
         request_id: request(),
         id: 4,
@@ -136,20 +153,9 @@ async fn a_member_whose_name_leads_to_another_votes_only_after_that_is_corrected
     };
     let refused = cluster.client(leader).add_member(add).await.unwrap_err();
     assert!(refused.message().contains(&address), "{refused}");
-    let voters = |cluster: &Cluster| {
-        let view = cluster.members[&leader].member.context.consensus.cluster();
-        view.members.iter().filter(|member| member.voter).count()
-    };
-    assert_eq!(voters(&cluster), 3);
+    let voters = || members().iter().filter(|member| member.voter).count();
+    assert_eq!(voters(), 3);
 
-    let options = Options {
-        advertise: Some(address),
-        ..cluster.options(4)
-    };
-    resolve.send_replace(options.listen);
-    let _joined = crate::unstable::start_member(options, false).await.unwrap();
-    eventually("it votes", || async {
-        (voters(&cluster) == 4).then_some(())
-    })
-    .await;
+    resolve.send_replace(cluster.addresses[&4]);
+    eventually("it votes", || async { (voters() == 4).then_some(()) }).await;
 }
