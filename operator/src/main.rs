@@ -164,10 +164,7 @@ async fn run(api: Client, options: &Run) -> anyhow::Result<()> {
     tracing::info!(namespace = cx.api.namespace(), "the operator has started");
     let controllers = [
         repeat("crds", SLOW, async || release::install_crds(cx).await).boxed_local(),
-        repeat("release", SLOW, async || {
-            release::undo_refused_uninstall(cx).await
-        })
-        .boxed_local(),
+        repeat("release", SLOW, async || release::undo_refusals(cx).await).boxed_local(),
         pruning::run(cx).boxed_local(),
         certificates::signer::run(cx).boxed_local(),
         certificates::trust::run(cx).boxed_local(),

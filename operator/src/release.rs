@@ -1,8 +1,10 @@
-//! What Helm cannot do for the release: upgrade its CRDs, and recover from a refused uninstall.
+//! What Helm cannot do for the release: upgrade its CRDs, and recover from a refused uninstall or
+//! rollback.
 
 use std::io::Write as _;
 
 use anyhow::Context as _;
+use ashlar_kube::delete_uid;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use flate2::read::GzDecoder;
@@ -43,39 +45,61 @@ pub async fn install_crds(cx: &Context) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Helm leaves a release in a state that blocks upgrades if one of these two hooks refuses.
+pub async fn undo_refusals(cx: &Context) -> anyhow::Result<()> {
+    undo_refused_rollback(cx).await?;
+    undo_refused_uninstall(cx).await
+}
+
+/// The Job of one of the chart's hooks, if it has failed.
+async fn failed_hook(cx: &Context, event: &str) -> anyhow::Result<Option<Job>> {
+    let name = format!("{}-{event}", cx.config.name);
+    let job = cx.api.own::<Job>().get(&name).await?;
+    Ok(job.filter(|job| job_has(job, "Failed")))
+}
+
+/// Helm's records of the revisions with this status.
+async fn revisions(cx: &Context, status: &str) -> anyhow::Result<Vec<Secret>> {
+    let selector = format!("owner=helm,name={},status={status}", cx.config.release);
+    Ok(cx.api.own::<Secret>().with_labels(&selector).await?)
+}
+
+/// Helm adds a `pending-rollback` revision before its pre-rollback hook. Nothing of it was applied,
+/// so it is deleted: marked as failed, its manifest would mislead the next rollback or uninstall.
+async fn undo_refused_rollback(cx: &Context) -> anyhow::Result<()> {
+    let Some(hook) = failed_hook(cx, "pre-rollback").await? else {
+        return Ok(());
+    };
+    for secret in revisions(cx, "pending-rollback").await? {
+        // A later revision is of a rollback that has not replaced the hook yet, or runs without it.
+        if secret.metadata.creation_timestamp <= hook.metadata.creation_timestamp {
+            let name = secret.metadata.name.as_deref().unwrap_or_default();
+            let only_this = delete_uid(&secret);
+            cx.api.own::<Secret>().delete(name, &only_this).await?;
+            tracing::info!(name, "the rollback was refused; deleted its Helm revision");
+        }
+    }
+    Ok(())
+}
+
 /// Helm marks a release `uninstalling` before its pre-delete hook, and leaves it so if the hook
 /// refuses. Nothing was deleted, but upgrades fail from then on.
-pub async fn undo_refused_uninstall(cx: &Context) -> anyhow::Result<()> {
+async fn undo_refused_uninstall(cx: &Context) -> anyhow::Result<()> {
     // Helm deletes the failed hook before it marks the release for another attempt.
-    let (jobs, hook) = (
-        cx.api.own::<Job>(),
-        format!("{}-pre-delete", cx.config.name),
-    );
-    let has_refused = async || {
-        anyhow::Ok(
-            jobs.get(&hook)
-                .await?
-                .is_some_and(|job| job_has(&job, "Failed")),
-        )
-    };
+    let has_refused = async || anyhow::Ok(failed_hook(cx, "pre-delete").await?.is_some());
     if !has_refused().await? {
         return Ok(());
     }
-    let secrets = cx.api.own::<Secret>();
-    let with_status = async |status| {
-        let selector = format!("owner=helm,name={},status={status}", cx.config.release);
-        secrets.with_labels(&selector).await
-    };
-    for secret in with_status("uninstalling").await? {
+    for secret in revisions(cx, "uninstalling").await? {
         let record = secret.data.as_ref().and_then(|data| data.get("release"));
         let record = &record.context("Helm's Secret has no release")?.0;
-        let (status, record) = reinstated(record, !with_status("deployed").await?.is_empty())?;
+        let (status, record) = reinstated(record, !revisions(cx, "deployed").await?.is_empty())?;
         let patch = json!({
             "metadata": { "labels": { "status": status } },
             "data": { "release": STANDARD.encode(record) },
         });
         if has_refused().await? {
-            secrets.patch(&secret, patch).await?;
+            cx.api.own::<Secret>().patch(&secret, patch).await?;
             tracing::info!(
                 status,
                 "the uninstall was refused; restored the status of the Helm release"

@@ -103,10 +103,10 @@ rules:
     resourceNames: [{{ $name }}-tunnels]
     verbs: [get, patch]
   {{- end }}
-  # Helm's record of the release, after a refused uninstall. Its name changes with each revision.
+  # Helm's record of the release, after a refused uninstall or rollback. Its name changes with each revision.
   - apiGroups: [""]
     resources: [secrets]
-    verbs: [list, patch]
+    verbs: [list, patch, delete]
   {{- if or (eq .Values.certificates.source "job") (include "ashlar.keepsTrust" .) }}
   - apiGroups: [""]
     resources: [secrets]

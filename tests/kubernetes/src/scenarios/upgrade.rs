@@ -66,6 +66,12 @@ pub fn run(release: &Release<'_>) {
     if new_level > old_level {
         assert!(!roll_back().output().unwrap().status.success());
         assert_all_run(release, CURRENT);
+        // Helm refuses upgrades while the refused revision is pending.
+        process::wait_until("a deployed release", || {
+            let status = process::run(&mut release.helm("status"));
+            status.contains("STATUS: deployed").then_some(())
+        });
+        release.upgrade(&[]);
     }
     let longest = writer.wait_progress(STORAGE_WORKER, 5).longest_write;
     println!("  feature level {old_level} to {new_level}; longest fsync: {longest:.1?}");

@@ -115,16 +115,39 @@ pub fn a_refused_uninstall_is_undone(world: &World) {
         "stringData": { "release": run_ok("sh", &["-c", script]) },
     });
     world.api.create("secrets", &secret);
-    let failing = json!({ "name": "hook", "image": "unused", "args": ["volume", "show", "none"] });
-    let pod = json!({ "restartPolicy": "Never", "containers": [failing] });
-    let hook = json!({
-        "metadata": { "name": "ashlar-pre-delete" },
-        "spec": { "backoffLimit": 0, "template": { "spec": pod } },
-    });
-    world.api.create("jobs", &hook);
+    create_failing_hook(world, "ashlar-pre-delete");
     world.object("secrets", "release", |secret| {
         secret["metadata"]["labels"]["status"] == "deployed"
     });
+}
+
+pub fn a_refused_rollback_is_undone(world: &World) {
+    let create_revision = |name| {
+        let labels = json!({ "owner": "helm", "name": "ashlar", "status": "pending-rollback" });
+        let secret = json!({ "metadata": { "name": name, "labels": labels } });
+        world.api.create("secrets", &secret);
+    };
+    create_revision("refused");
+    create_failing_hook(world, "ashlar-pre-rollback");
+    // Creation times have whole seconds. The hook fails only in `wait`, so one round sees both.
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    create_revision("later");
+    world.wait("the deletion of the refused revision", || {
+        world.api.get("secrets", "refused").is_none().then_some(())
+    });
+    for kept in ["later", "release"] {
+        assert!(world.api.get("secrets", kept).is_some(), "{kept}");
+    }
+}
+
+fn create_failing_hook(world: &World, name: &str) {
+    let failing = json!({ "name": "hook", "image": "unused", "args": ["volume", "show", "none"] });
+    let pod = json!({ "restartPolicy": "Never", "containers": [failing] });
+    let hook = json!({
+        "metadata": { "name": name },
+        "spec": { "backoffLimit": 0, "template": { "spec": pod } },
+    });
+    world.api.create("jobs", &hook);
 }
 
 /// The NetworkPolicy of `tunnels` has been missing since the start.

@@ -50,6 +50,7 @@ fn the_other_controllers_work_and_report_failures() {
         installation::a_node_without_disks_gets_a_file(&world);
         installation::a_pod_gets_its_nodes_certificate(&world);
         installation::a_refused_uninstall_is_undone(&world);
+        installation::a_refused_rollback_is_undone(&world);
         resources::pools_follow_edits_on_both_sides(&world);
         resources::a_claim_is_shown_and_reverted(&world);
         installation::a_failing_controller_shows_in_metrics(&world);
