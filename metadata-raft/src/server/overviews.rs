@@ -18,16 +18,24 @@ const RETRY_PERIOD: Duration = Duration::from_secs(1);
 pub(super) async fn run(cx: Arc<Context>) {
     let mut reconciler = Reconciler::periodic(&cx.consensus);
     while reconciler.next_round().await {
-        // This also ages the conditions while no reader asks for them.
-        let overview = (!awaits_reports(&cx)).then(|| overview(&cx));
-        let is_early = overview.is_none();
-        if let Some(overview) = overview.filter(|_| cx.consensus.role().in_touch) {
-            cx.consensus.vitals().hear_overview(pb::Overview {
-                unix_ms: overview.unix_ms,
-                json: serde_json::to_vec(&overview).unwrap_or_default(),
-            });
+        let is_early = awaits_reports(&cx);
+        if !is_early {
+            refresh(&cx).await;
         }
         let pause = if is_early { RETRY_PERIOD } else { PERIOD };
         reconciler.pause(pause, None).await;
+    }
+}
+
+/// Makes an overview, and keeps it if a quorum responds afterwards. A leader that is cut off misses
+/// the heartbeats of all nodes before it misses its quorum.
+pub(super) async fn refresh(cx: &Context) {
+    // This also ages the conditions while no reader asks for them.
+    let overview = overview(cx);
+    if cx.consensus.linearize().await.is_ok() {
+        cx.consensus.vitals().hear_overview(pb::Overview {
+            unix_ms: overview.unix_ms,
+            json: serde_json::to_vec(&overview).unwrap_or_default(),
+        });
     }
 }

@@ -55,7 +55,7 @@ pub async fn run(cx: Arc<Context>) {
         }
         if let Some(term) = &mut term {
             term.inquire(&cx).await;
-            term.evaluate(&cx);
+            term.evaluate(&cx).await;
             commit(&cx.consensus).await;
         }
         reconciler.pause(PERIOD, None).await;
@@ -124,17 +124,23 @@ impl Term {
         }
     }
 
-    fn evaluate(&mut self, cx: &Context) {
+    async fn evaluate(&mut self, cx: &Context) {
         let began = Instant::now();
         if began < self.evaluate_at || awaits_reports(cx) {
             return;
         }
         let mut found = faults(cx);
-        // A leader without a quorum gets no reports, so it knows nothing new of nodes and volumes.
-        let is_alone = !cx.consensus.role().in_touch;
-        let is_unknown = |topic: &Topic| is_alone && topic.about != About::default();
-        found.retain(|seen| !is_unknown(&seen.topic));
         self.evaluate_at = began + EVALUATION_PERIOD.max(began.elapsed() * PAUSE_FACTOR);
+        // A leader without a quorum gets no reports, so it knows nothing new of nodes and volumes.
+        // It misses them before it misses its quorum, so a new fault needs a fresh one (H10).
+        let needs_reports = |topic: &Topic| topic.about != About::default();
+        let has_news = found
+            .iter()
+            .any(|seen| needs_reports(&seen.topic) && !self.ongoing.contains(&seen.topic));
+        let is_alone =
+            !cx.consensus.role().in_touch || (has_news && cx.consensus.linearize().await.is_err());
+        let is_unknown = |topic: &Topic| is_alone && needs_reports(topic);
+        found.retain(|seen| !is_unknown(&seen.topic));
         let mut ongoing: BTreeSet<_> = found.iter().map(|seen| seen.topic.clone()).collect();
         let is_new = cx.leader.liveness().led_for(began) < INHERITED_FOR;
         self.inherited

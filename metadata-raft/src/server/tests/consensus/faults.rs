@@ -4,6 +4,7 @@ use super::*;
 use crate::health::members::{self, findings};
 use crate::health::rules::Rule;
 use crate::raft::vitals::Faults;
+use crate::server::overviews;
 
 impl Cluster {
     fn inject(&self, i: u64, change: impl FnOnce(&mut Faults)) {
@@ -69,6 +70,25 @@ async fn members_with_slow_disks_elect_a_leader_and_commit() {
     let leader = cluster.successor_of(former).await;
     cluster.commit_through(leader, "after").await;
     cluster.reported(leader, &members::DISK_SLOW, leader).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_is_cut_off_keeps_its_earlier_overview() {
+    let cluster = Cluster::start(3).await;
+    let (leader, cx) = eventually("an overview", || async {
+        let leader = cluster.leader().await;
+        let cx = &cluster.members[&leader].member.context;
+        overviews::refresh(cx).await;
+        cx.consensus.vitals().overview().map(|_| (leader, cx))
+    })
+    .await;
+    for other in (1..=3).filter(|other| *other != leader) {
+        cluster.cut(leader, other);
+    }
+    let cut_ms = crate::clock::unix_ms();
+    tokio::time::sleep(Duration::from_millis(10)).await;
+    overviews::refresh(cx).await;
+    assert!(cx.consensus.vitals().overview().unwrap().unix_ms <= cut_ms);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
