@@ -34,9 +34,27 @@ const PODS_PAUSE: Duration = Duration::from_secs(15);
 /// The driver's PersistentVolumes, by volume id.
 pub type Persistent = BTreeMap<Vec<u8>, Arc<PersistentVolume>>;
 
+/// Of several with one handle, the oldest bound one counts, so that a copy takes no volume's record.
 pub fn persistent_volumes(cx: &Context) -> Persistent {
+    let mut volumes = cx.volumes.objects();
+    volumes.sort_by(|a, b| precedence(a).cmp(&precedence(b)));
     let keyed = |volume: Arc<PersistentVolume>| Some((volume_id(cx, &volume)?.to_vec(), volume));
-    cx.volumes.objects().into_iter().filter_map(keyed).collect()
+    // Later entries replace earlier ones.
+    volumes.into_iter().rev().filter_map(keyed).collect()
+}
+
+fn precedence(volume: &PersistentVolume) -> impl Ord {
+    let metadata = &volume.metadata;
+    (
+        !is_bound(volume),
+        &metadata.creation_timestamp,
+        &metadata.name,
+    )
+}
+
+fn is_bound(volume: &PersistentVolume) -> bool {
+    let status = volume.status.as_ref();
+    status.is_some_and(|status| status.phase.as_deref() == Some("Bound"))
 }
 
 /// `None` for a PersistentVolume of another driver.
@@ -50,8 +68,7 @@ pub fn volume_id(cx: &Context, volume: &PersistentVolume) -> Option<VolumeId> {
 
 pub fn bound_claim<'a>(persistent: &'a Persistent, id: &[u8]) -> Option<&'a ObjectReference> {
     let volume = persistent.get(id)?;
-    let is_bound = volume.status.as_ref()?.phase.as_deref() == Some("Bound");
-    claim_reference(volume).filter(|_| is_bound)
+    claim_reference(volume).filter(|_| is_bound(volume))
 }
 
 pub fn claim_text(claim: &ObjectReference) -> Option<String> {
@@ -332,4 +349,29 @@ async fn report_pods(cx: &Context, pods: &[Arc<Pod>]) -> anyhow::Result<()> {
         })
         .await?;
     Ok(())
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_oldest_bound_persistent_volume_comes_first() {
+        let volume = |name: &str, year: u32, phase: &str| -> PersistentVolume {
+            let created = format!("{year}-01-01T00:00:00Z");
+            let metadata = json!({ "name": name, "creationTimestamp": created });
+            let volume = json!({ "metadata": metadata, "status": { "phase": phase } });
+            serde_json::from_value(volume).unwrap()
+        };
+        let original = volume("original", 2021, "Bound");
+        for other in [
+            volume("copy", 2022, "Bound"),
+            volume("left", 2020, "Released"),
+        ] {
+            assert!(precedence(&original) < precedence(&other));
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! CreateVolume and DeleteVolume.
+//! CreateVolume.
 //!
 //! Invariants: a CSI name makes one volume, whoever asks and however often; an existing volume is the answer only
 //! if it is what was asked for, or can be made so ([`Attributes`]). The volume's labels say what it was made with. Who is refused for good
@@ -546,7 +546,7 @@ async fn discard(metadata: &Metadata, doing: &str, volume_id: Vec<u8>) -> Result
 }
 
 /// Deletes a volume. One that is not there: OK.
-async fn delete(
+pub(super) async fn delete(
     metadata: &Metadata,
     doing: &str,
     volume_id: Vec<u8>,
@@ -637,25 +637,6 @@ impl ControllerService {
         Ok(rpc::CreateVolumeResponse {
             volume: Some(volume),
         })
-    }
-
-    pub(super) async fn delete(
-        &self,
-        request: rpc::DeleteVolumeRequest,
-    ) -> Result<rpc::DeleteVolumeResponse> {
-        let id = validate::volume_id(&request.volume_id)?;
-        // An id that is none of ours cannot be the id of a volume that there is.
-        let Some(volume) = volume_id::parse(id) else {
-            return Ok(rpc::DeleteVolumeResponse {});
-        };
-        let metadata = self.metadata.clone();
-        let doing = format!("delete volume {id}");
-        let deletion = async move {
-            delete(&metadata, &doing, volume.to_vec()).await?;
-            tracing::info!(%volume, "volume deleted");
-            Ok(rpc::DeleteVolumeResponse {})
-        };
-        self.locks.run(id, deletion).await
     }
 }
 

@@ -49,7 +49,7 @@ impl ControllerService {
         let Some(kubernetes) = &self.kubernetes else {
             return Ok(());
         };
-        let cache = self.attachments.of(kubernetes);
+        let cache = self.caches.attachments(kubernetes);
         let is_listed = tokio::time::timeout(CACHE_WAIT, cache.ready())
             .await
             .is_ok();

@@ -4,9 +4,11 @@
 //! kept apart by metadata (names, publications, request ids). The locks and the last inventory only spare work.
 
 mod backups;
+mod caches;
 mod capacity;
 mod claims;
 mod create;
+mod delete;
 mod expand;
 mod fork;
 pub mod group;
@@ -70,7 +72,7 @@ pub struct ControllerService {
     /// None: no Kubernetes API is known, and no file system can be shared.
     shares: Option<Shares>,
     kubernetes: Option<Kubernetes>,
-    attachments: stale::Attachments,
+    caches: caches::Caches,
 }
 
 type Answer<T> = std::result::Result<Response<T>, Status>;
@@ -84,7 +86,7 @@ impl ControllerService {
             last_inventory: capacity::LastInventory::default(),
             shares,
             kubernetes: None,
-            attachments: stale::Attachments::default(),
+            caches: caches::Caches::default(),
         }
     }
 

@@ -8,8 +8,6 @@
 //! - A release is an ordinary unpublish, which fences the node.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use ashlar_kube::events::EventType;
@@ -24,7 +22,7 @@ use super::lost_shares::mount_of;
 use super::{ControllerService, published_nodes};
 use crate::error::Result;
 use crate::kubernetes::objects::{is_deleting, name_of, node_is_ready};
-use crate::kubernetes::{Cache, Kubernetes, When as _};
+use crate::kubernetes::{Kubernetes, When as _};
 use crate::params::volume_id;
 use crate::rpc;
 
@@ -34,22 +32,6 @@ const GRACE: Duration = Duration::from_secs(20);
 
 /// A volume and the node that it is published to.
 type Publication = (VolumeId, String);
-
-/// The controller's cache of VolumeAttachments, which starts at its first use.
-#[derive(Clone, Default)]
-pub(super) struct Attachments(Arc<OnceLock<Cache<VolumeAttachment>>>);
-
-impl Attachments {
-    pub fn of(&self, kubernetes: &Kubernetes) -> &Cache<VolumeAttachment> {
-        (self.0).get_or_init(|| Cache::watch(kubernetes.api.all(), "", |_| (), None))
-    }
-}
-
-impl fmt::Debug for Attachments {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Attachments")
-    }
-}
 
 /// What decides about a publication without a VolumeAttachment.
 #[derive(Clone, Copy, Default, Debug)]
@@ -70,9 +52,17 @@ impl Facts {
     }
 }
 
-fn handle(volume: &PersistentVolume, driver_name: &str) -> Option<VolumeId> {
+pub(super) fn handle(volume: &PersistentVolume, driver_name: &str) -> Option<VolumeId> {
     let csi = volume.spec.as_ref()?.csi.as_ref()?;
     volume_id::parse(&csi.volume_handle).filter(|_| csi.driver == driver_name)
+}
+
+/// Whether Kubernetes asks for the deletion of its volume.
+pub(super) fn is_to_delete(volume: &PersistentVolume) -> bool {
+    let phase = volume.status.as_ref().and_then(|s| s.phase.as_deref());
+    let spec = volume.spec.as_ref();
+    let policy = spec.and_then(|s| s.persistent_volume_reclaim_policy.as_deref());
+    matches!(phase, Some("Released" | "Failed")) && policy == Some("Delete")
 }
 
 /// The volume of an attachment of this driver. `Some(None)` if its PersistentVolume is unknown.
@@ -156,14 +146,8 @@ impl<'a> Objects<'a> {
     }
 
     fn is_wanted(&self, volume: VolumeId) -> bool {
-        let is_to_delete = |volume: &&PersistentVolume| {
-            let phase = volume.status.as_ref().and_then(|s| s.phase.as_deref());
-            let spec = volume.spec.as_ref();
-            let policy = spec.and_then(|s| s.persistent_volume_reclaim_policy.as_deref());
-            matches!(phase, Some("Released" | "Failed")) && policy == Some("Delete")
-        };
         let mut volumes = self.volumes.get(&volume).into_iter().flatten();
-        self.awaited.contains(&volume) || volumes.all(is_to_delete)
+        self.awaited.contains(&volume) || volumes.all(|volume| is_to_delete(volume))
     }
 }
 
@@ -173,9 +157,8 @@ impl ControllerService {
         let Some(kubernetes) = &self.kubernetes else {
             return;
         };
-        let trim = |volume: &mut PersistentVolume| volume.metadata.annotations = None;
-        let volumes = Cache::watch(kubernetes.api.all(), "", trim, None);
-        let attachments = self.attachments.of(kubernetes);
+        let volumes = self.caches.volumes(kubernetes);
+        let attachments = self.caches.attachments(kubernetes);
         tokio::join!(volumes.ready(), attachments.ready());
         let mut suspects = BTreeMap::new();
         loop {

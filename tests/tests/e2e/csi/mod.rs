@@ -4,6 +4,7 @@ mod backups;
 mod claims;
 mod cluster_restore;
 mod controller;
+mod duplicates;
 pub mod node;
 mod pod_failover;
 mod restore_points;
