@@ -12,6 +12,7 @@ use flate2::write::GzEncoder;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use kube::ResourceExt as _;
 use serde_json::{Value, json};
 
 use crate::context::{Context, annotation};
@@ -70,15 +71,22 @@ async fn undo_refused_rollback(cx: &Context) -> anyhow::Result<()> {
     let Some(hook) = failed_hook(cx, "pre-rollback").await? else {
         return Ok(());
     };
-    for secret in revisions(cx, "pending-rollback").await? {
-        // A later revision is of a rollback that has not replaced the hook yet, or runs without it.
-        if secret.metadata.creation_timestamp <= hook.metadata.creation_timestamp {
-            let name = secret.metadata.name.as_deref().unwrap_or_default();
-            let only_this = delete_uid(&secret);
-            cx.api.own::<Secret>().delete(name, &only_this).await?;
-            tracing::info!(name, "the rollback was refused; deleted its Helm revision");
-        }
+    let mut pending = revisions(cx, "pending-rollback").await?;
+    // A later revision is of a rollback that has not replaced the hook yet, or runs without it.
+    pending.retain(|secret| secret.metadata.creation_timestamp <= hook.metadata.creation_timestamp);
+    pending.sort_by_key(|secret| secret.labels().get("version")?.parse::<u32>().ok());
+    let Some((refused, earlier)) = pending.split_last() else {
+        return Ok(());
+    };
+    let secrets = cx.api.own::<Secret>();
+    // These may have been applied by a rollback that was killed.
+    for secret in earlier {
+        let patch = status_patch(decode(secret)?, "failed", "Rollback interrupted")?;
+        secrets.patch(secret, patch).await?;
     }
+    let name = refused.name_any();
+    secrets.delete(&name, &delete_uid(refused)).await?;
+    tracing::info!(name, "the rollback was refused; deleted its Helm revision");
     Ok(())
 }
 
@@ -91,13 +99,9 @@ async fn undo_refused_uninstall(cx: &Context) -> anyhow::Result<()> {
         return Ok(());
     }
     for secret in revisions(cx, "uninstalling").await? {
-        let record = secret.data.as_ref().and_then(|data| data.get("release"));
-        let record = &record.context("Helm's Secret has no release")?.0;
-        let (status, record) = reinstated(record, !revisions(cx, "deployed").await?.is_empty())?;
-        let patch = json!({
-            "metadata": { "labels": { "status": status } },
-            "data": { "release": STANDARD.encode(record) },
-        });
+        let release = decode(&secret)?;
+        let status = earlier_status(&release, !revisions(cx, "deployed").await?.is_empty());
+        let patch = status_patch(release, status, "Uninstall refused: volumes exist")?;
         if has_refused().await? {
             cx.api.own::<Secret>().patch(&secret, patch).await?;
             tracing::info!(
@@ -109,13 +113,10 @@ async fn undo_refused_uninstall(cx: &Context) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The status that a revision had before the uninstall, and its record with that status. The record
-/// is JSON, compressed with gzip and encoded in base64.
+/// The status that a revision had before the uninstall.
 ///
 /// Helm has overwritten the status. But a failed upgrade leaves an earlier revision `deployed`.
-fn reinstated(record: &[u8], has_deployed: bool) -> anyhow::Result<(&'static str, String)> {
-    let compressed = STANDARD.decode(record)?;
-    let mut release: Value = serde_json::from_reader(GzDecoder::new(compressed.as_slice()))?;
+fn earlier_status(release: &Value, has_deployed: bool) -> &'static str {
     let has_failed = |hook: &Value| {
         let (phase, event) = (&hook["last_run"]["phase"], &hook["events"][0]);
         // An install that timed out under `--wait` has not run its hook.
@@ -123,21 +124,35 @@ fn reinstated(record: &[u8], has_deployed: bool) -> anyhow::Result<(&'static str
             || (phase != "Succeeded" && event == "post-install")
     };
     let mut hooks = release["hooks"].as_array().into_iter().flatten();
-    let status = match has_deployed || hooks.any(has_failed) {
+    match has_deployed || hooks.any(has_failed) {
         true => "failed",
         false => "deployed",
-    };
+    }
+}
+
+/// Helm's record of a revision is JSON, compressed with gzip and encoded in base64.
+fn decode(secret: &Secret) -> anyhow::Result<Value> {
+    let record = secret.data.as_ref().and_then(|data| data.get("release"));
+    let compressed = STANDARD.decode(&record.context("Helm's Secret has no release")?.0)?;
+    Ok(serde_json::from_reader(GzDecoder::new(
+        compressed.as_slice(),
+    ))?)
+}
+
+/// The patch that gives the Secret of `release` another status.
+fn status_patch(mut release: Value, status: &str, description: &str) -> anyhow::Result<Value> {
     let info = release.get_mut("info").and_then(Value::as_object_mut);
     let info = info.context("Helm's record of the release has an unknown form")?;
     info.insert("status".into(), status.into());
-    info.insert(
-        "description".into(),
-        "Uninstall refused: volumes exist".into(),
-    );
+    info.insert("description".into(), description.into());
     info.remove("deleted");
     let mut encoder = GzEncoder::new(Vec::new(), flate2::Compression::default());
     encoder.write_all(release.to_string().as_bytes())?;
-    Ok((status, STANDARD.encode(encoder.finish()?)))
+    let record = STANDARD.encode(encoder.finish()?);
+    Ok(json!({
+        "metadata": { "labels": { "status": status } },
+        "data": { "release": STANDARD.encode(record) },
+    }))
 }
 
 #[cfg(test)]
@@ -156,19 +171,18 @@ mod tests {
 
     #[test]
     fn a_record_of_another_form_is_left_alone() {
-        assert!(reinstated(b"not base64", false).is_err());
-        assert!(reinstated(STANDARD.encode("{}").as_bytes(), false).is_err());
+        for record in ["not base64".to_owned(), STANDARD.encode("{}")] {
+            let secret = json!({ "data": { "release": STANDARD.encode(record) } });
+            assert!(decode(&serde_json::from_value(secret).unwrap()).is_err());
+        }
+        assert!(status_patch(json!({}), "failed", "").is_err());
     }
 
     #[test]
     fn a_failed_revision_stays_failed() {
         let status = |event: &str, phase: &str, has_deployed| {
             let hook = json!({ "events": [event], "last_run": { "phase": phase } });
-            let release = json!({ "info": {}, "hooks": [hook] }).to_string();
-            let mut encoder = GzEncoder::new(Vec::new(), flate2::Compression::fast());
-            encoder.write_all(release.as_bytes()).unwrap();
-            let record = STANDARD.encode(encoder.finish().unwrap());
-            reinstated(record.as_bytes(), has_deployed).unwrap().0
+            earlier_status(&json!({ "hooks": [hook] }), has_deployed)
         };
         assert_eq!(status("pre-delete", "Failed", false), "deployed");
         assert_eq!(status("pre-delete", "Failed", true), "failed");

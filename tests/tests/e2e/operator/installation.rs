@@ -108,13 +108,7 @@ pub fn argo_cd_prunes_nothing(world: &World) {
 }
 
 pub fn a_refused_uninstall_is_undone(world: &World) {
-    let script = r#"echo '{"info":{"status":"uninstalling"}}' | gzip | base64 --wrap=0"#;
-    let labels = json!({ "owner": "helm", "name": "ashlar", "status": "uninstalling" });
-    let secret = json!({
-        "metadata": { "name": "release", "labels": labels },
-        "stringData": { "release": run_ok("sh", &["-c", script]) },
-    });
-    world.api.create("secrets", &secret);
+    create_revision(world, "release", "1", "uninstalling");
     create_failing_hook(world, "ashlar-pre-delete");
     world.object("secrets", "release", |secret| {
         secret["metadata"]["labels"]["status"] == "deployed"
@@ -122,22 +116,29 @@ pub fn a_refused_uninstall_is_undone(world: &World) {
 }
 
 pub fn a_refused_rollback_is_undone(world: &World) {
-    let create_revision = |name| {
-        let labels = json!({ "owner": "helm", "name": "ashlar", "status": "pending-rollback" });
-        let secret = json!({ "metadata": { "name": name, "labels": labels } });
-        world.api.create("secrets", &secret);
-    };
-    create_revision("refused");
+    create_revision(world, "stopped", "9", "pending-rollback");
+    create_revision(world, "refused", "10", "pending-rollback");
     create_failing_hook(world, "ashlar-pre-rollback");
     // Creation times have whole seconds. The hook fails only in `wait`, so one round sees both.
     std::thread::sleep(std::time::Duration::from_secs(1));
-    create_revision("later");
+    create_revision(world, "later", "11", "pending-rollback");
     world.wait("the deletion of the refused revision", || {
         world.api.get("secrets", "refused").is_none().then_some(())
     });
-    for kept in ["later", "release"] {
-        assert!(world.api.get("secrets", kept).is_some(), "{kept}");
+    for (kept, status) in [("stopped", "failed"), ("later", "pending-rollback")] {
+        let secret = world.api.get("secrets", kept).unwrap();
+        assert_eq!(secret["metadata"]["labels"]["status"], status);
     }
+}
+
+fn create_revision(world: &World, name: &str, version: &str, status: &str) {
+    let script = format!(r#"echo '{{"info":{{"status":"{status}"}}}}' | gzip | base64 --wrap=0"#);
+    let labels = json!({ "owner": "helm", "name": "ashlar", "version": version, "status": status });
+    let secret = json!({
+        "metadata": { "name": name, "labels": labels },
+        "stringData": { "release": run_ok("sh", &["-c", &script]) },
+    });
+    world.api.create("secrets", &secret);
 }
 
 fn create_failing_hook(world: &World, name: &str) {
