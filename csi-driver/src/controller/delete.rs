@@ -3,11 +3,9 @@
 //! Invariant: a volume stays while any PersistentVolume keeps it. A restore of Kubernetes objects
 //! can give a volume a second one, and the request does not say which one it is for.
 
-use std::time::Duration;
-
 use ashlar_proto::ids::VolumeId;
 use k8s_openapi::api::core::v1::PersistentVolume;
-use tonic::Status;
+use tokio::sync::Mutex;
 
 use super::ControllerService;
 use super::create::delete;
@@ -18,8 +16,8 @@ use crate::kubernetes::objects::name_of;
 use crate::params::{validate, volume_id};
 use crate::rpc;
 
-/// The wait for the first list of PersistentVolumes.
-const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Lists of all PersistentVolumes take turns, because each can be large.
+static LISTING: Mutex<()> = Mutex::const_new(());
 
 impl ControllerService {
     pub(super) async fn delete(
@@ -37,7 +35,7 @@ impl ControllerService {
             // The provisioner may repeat a request after its PersistentVolume is gone.
             if !persistent.iter().any(is_to_delete) {
                 return Err(Error::Precondition(format!(
-                    "volume {id} belongs to the PersistentVolume {keeper}; delete that first"
+                    "volume {id} is kept, because the PersistentVolume {keeper} has it"
                 )));
             }
             tracing::warn!(%volume, keeper, "kept a volume that has another PersistentVolume");
@@ -58,22 +56,24 @@ impl ControllerService {
         let Some(kubernetes) = &self.kubernetes else {
             return Ok(Vec::new());
         };
-        let cache = self.caches.volumes(kubernetes);
-        let listed = tokio::time::timeout(LIST_TIMEOUT, cache.ready()).await;
-        listed.map_err(|_| {
-            let status = Status::unavailable("no response; see the driver's log");
-            Error::remote("list the PersistentVolumes", status)
-        })?;
         let is_its =
             |other: &PersistentVolume| handle(other, &kubernetes.driver_name) == Some(volume);
-        let mut cached = cache.objects();
+        let api = kubernetes.api.all::<PersistentVolume>();
+        let mut cached = self.caches.volumes(kubernetes).objects();
         cached.retain(|other| is_its(other));
-        let (api, mut found) = (kubernetes.api.all::<PersistentVolume>(), Vec::new());
-        for name in cached.iter().map(|other| name_of(&**other)) {
-            let fresh = api.get(name).await;
-            let fresh = fresh.map_err(|e| e.when(format!("read PersistentVolume {name}")))?;
-            found.extend(fresh.filter(is_its));
+        let mut found = Vec::new();
+        // A cache that has seen the release knows every PersistentVolume from before it.
+        if cached.iter().any(|other| is_to_delete(other)) {
+            for name in cached.iter().map(|other| name_of(&**other)) {
+                let fresh = api.get(name).await;
+                found.extend(fresh.map_err(|e| e.when(format!("read PersistentVolume {name}")))?);
+            }
+        } else if self.metadata.volume(volume).await?.is_some() {
+            let _turn = LISTING.lock().await;
+            let all = api.with_labels("").await;
+            found = all.map_err(|e| e.when("list the PersistentVolumes"))?;
         }
+        found.retain(is_its);
         Ok(found)
     }
 }
