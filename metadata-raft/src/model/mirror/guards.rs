@@ -41,7 +41,8 @@ impl State {
     pub(in crate::model) fn check_not_mirrored(&self, volume: &Volume) -> Result<(), Refusal> {
         self.mirrors.of_volume(volume.id).map_or(Ok(()), |mirror| {
             Err(Refusal::precondition(format!(
-                "volume {} is mirrored; run `ashlar mirror disable {}` first",
+                "volume {} is mirrored; first run `ashlar mirror disable {}` in the primary, and \
+                 then in the standby",
                 volume.name, mirror.name
             )))
         })
