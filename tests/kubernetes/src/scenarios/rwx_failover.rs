@@ -56,7 +56,7 @@ pub fn run(release: &Release<'_>) {
     // The mounts also outlive their Services, which take the servers with them.
     let servers = "pods --all-namespaces --selector csi.ashlar.io/share";
     let old = kubectl.items(servers);
-    kubectl.finish("delete services --all-namespaces --selector csi.ashlar.io/share");
+    (release.system).finish("delete services --selector csi.ashlar.io/share");
     wait_until("the servers of the new Services", || {
         let new = kubectl.items(servers);
         let is_new = |pod| old.iter().all(|o| &o["metadata"]["uid"] != pod);
