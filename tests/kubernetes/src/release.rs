@@ -95,6 +95,14 @@ impl<'a> Release<'a> {
         self.wait_healthy();
     }
 
+    /// Waits until the operator has undone what a refused hook left in Helm's record.
+    pub fn wait_deployed(&self) {
+        wait_until("a deployed release", || {
+            let status = run(&mut self.helm("status"));
+            status.contains("STATUS: deployed").then_some(())
+        });
+    }
+
     /// Waits until every pod is current and ready, and Ashlar reports no problem.
     pub fn wait_healthy(&self) {
         let workloads = "get statefulsets,deployments,daemonsets --output=name";

@@ -38,11 +38,7 @@ pub fn uninstall(release: &Release<'_>) {
     let why = release.system.run("logs job/ashlar-pre-delete");
     assert!(why.contains("volumes exist"), "{why}");
     // The refusal recommends this upgrade, which Helm rejects for a release that is `uninstalling`.
-    wait_until("a deployed release", || {
-        process::run(&mut release.helm("status"))
-            .contains("STATUS: deployed")
-            .then_some(())
-    });
+    release.wait_deployed();
     release.upgrade(&["uninstall.force=true"]);
     process::run(&mut release.helm("uninstall"));
     wait_until("the end of the drain guards", || {

@@ -67,10 +67,7 @@ pub fn run(release: &Release<'_>) {
         assert!(!roll_back().output().unwrap().status.success());
         assert_all_run(release, CURRENT);
         // Helm refuses upgrades while the refused revision is pending.
-        process::wait_until("a deployed release", || {
-            let status = process::run(&mut release.helm("status"));
-            status.contains("STATUS: deployed").then_some(())
-        });
+        release.wait_deployed();
         release.upgrade(&[]);
     }
     let longest = writer.wait_progress(STORAGE_WORKER, 5).longest_write;
