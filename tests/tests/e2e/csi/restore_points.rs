@@ -576,9 +576,10 @@ fn a_namesake_inherits_only_by_permission(world: &World, points: &Points, volume
         api.get("namespaces", "shop").is_none().then_some(())
     });
     world.namespace("shop");
-    // An administrator hands over the retained volume, but not its past.
-    let free = json!({ "spec": { "claimRef": null } });
-    api.patch("persistentvolumes", volume, &free);
+    // An administrator hands over the retained volume, but not its past. Without the claim's name
+    // in the reference, the pending claim `blog/a` could take it.
+    let reserved = json!({ "spec": { "claimRef": { "uid": null, "resourceVersion": null } } });
+    api.patch("persistentvolumes", volume, &reserved);
     world.new_claim("shop/db", &Value::Null, Some(volume));
     world.points("shop/db", [0, 0]);
     let (fork, revert) = ("VolumeFork", "VolumeRevert");
