@@ -171,10 +171,13 @@ impl Vitals {
         change(&mut self.observed().published);
     }
 
-    /// Keeps a leader's overview of the cluster, unless a newer one is known.
+    /// Keeps a leader's overview of the cluster, unless a newer one is known. One that is dated in
+    /// the future is from a wrong clock, and counts as older than the others.
     pub fn hear_overview(&self, overview: pb::Overview) {
+        let latest_ms = crate::clock::unix_ms() + crate::clock::SKEW_MS_MAX;
+        let rank = |overview: &pb::Overview| (overview.unix_ms <= latest_ms, overview.unix_ms);
         let known = &mut self.observed().overview;
-        if known.as_ref().is_none_or(|k| k.unix_ms <= overview.unix_ms) {
+        if known.as_ref().is_none_or(|k| rank(k) <= rank(&overview)) {
             *known = Some(overview);
         }
     }

@@ -92,6 +92,25 @@ async fn a_leader_that_is_cut_off_keeps_its_earlier_overview() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_overview_from_a_clock_that_ran_ahead_is_replaced_and_does_not_return() {
+    let cluster = Cluster::start(1).await;
+    let cx = &cluster.members[&cluster.leader().await].member.context;
+    let vitals = cx.consensus.vitals();
+    let ahead = ashlar_proto::rpc::raft::Overview {
+        unix_ms: crate::clock::unix_ms() + 86_400_000,
+        json: Vec::new(),
+    };
+    vitals.hear_overview(ahead.clone());
+    eventually("an overview of the present", || async {
+        overviews::refresh(cx).await;
+        vitals.overview().filter(|known| *known != ahead)
+    })
+    .await;
+    vitals.hear_overview(ahead.clone());
+    assert_ne!(vitals.overview(), Some(ahead));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_commit_that_outlasts_the_timeout_succeeds_on_retry() {
     let cluster = Cluster::start(1).await;
     cluster.populate().await;
