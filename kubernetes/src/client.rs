@@ -25,6 +25,8 @@ use tower::util::MapRequestLayer;
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection that delivers nothing for this long is closed. Longer than a watch lasts.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
+/// Objects per request of a list without a selector.
+const PAGE_OBJECTS: u32 = 500;
 /// The CA bundle in a service account's directory.
 const CA_FILE: &str = "ca.crt";
 
@@ -223,8 +225,18 @@ impl<K: Object> Objects<K> {
 
     /// The objects that match a label selector such as `a=b,c=d`.
     pub async fn with_labels(&self, selector: &str) -> Result<Vec<K>> {
-        let params = ListParams::default().labels(selector);
-        Ok(limited(self.0.list(&params)).await?.items)
+        let mut params = ListParams::default().labels(selector);
+        // All objects of a kind may be too many for one time limit. The pages show one moment.
+        params.limit = selector.is_empty().then_some(PAGE_OBJECTS);
+        let mut all = Vec::new();
+        loop {
+            let page = limited(self.0.list(&params)).await?;
+            all.extend(page.items);
+            params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+            if params.continue_token.is_none() {
+                return Ok(all);
+            }
+        }
     }
 
     /// The objects that match a field selector such as `spec.nodeName=a`.
