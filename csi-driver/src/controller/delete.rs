@@ -16,8 +16,8 @@ use crate::kubernetes::objects::name_of;
 use crate::params::{validate, volume_id};
 use crate::rpc;
 
-/// Lists of all PersistentVolumes take turns, because each can be large.
-static LISTING: Mutex<()> = Mutex::const_new(());
+/// Lists of all objects of a kind take turns, because each can be large.
+pub(super) static LISTING: Mutex<()> = Mutex::const_new(());
 
 impl ControllerService {
     pub(super) async fn delete(

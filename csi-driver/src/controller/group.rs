@@ -11,10 +11,12 @@ use ashlar_proto::rpc::metadata as pb;
 use tonic::{Request, Response, Status};
 
 use crate::clients::metadata::Metadata;
+use crate::controller::contents::GroupContent;
 use crate::controller::snapshot_common::{
     csi_snapshot, is_ready, labels, parse, parse_group, timestamp,
 };
 use crate::error::{Error, Result};
+use crate::kubernetes::Kubernetes;
 use crate::locks::Locks;
 use crate::params::{validate, volume_id};
 use crate::rpc::group_controller_server::GroupController;
@@ -31,6 +33,7 @@ pub struct GroupControllerService {
     metadata: Metadata,
     locks: Locks,
     shares: Option<Shares>,
+    kubernetes: Option<Kubernetes>,
 }
 
 type Answer<T> = std::result::Result<Response<T>, Status>;
@@ -122,7 +125,13 @@ impl GroupControllerService {
             metadata,
             locks: Locks::default(),
             shares,
+            kubernetes: None,
         }
+    }
+
+    /// Lets it see the contents that keep a group snapshot.
+    pub(crate) fn with_kubernetes(self, kubernetes: Option<Kubernetes>) -> Self {
+        Self { kubernetes, ..self }
     }
 
     async fn create(
@@ -162,6 +171,9 @@ impl GroupControllerService {
         let Some(id) = parse_group(text) else {
             return Ok(rpc::DeleteVolumeGroupSnapshotResponse {});
         };
+        if Box::pin(GroupContent::keep(self.kubernetes.as_ref(), text)).await? {
+            return Ok(rpc::DeleteVolumeGroupSnapshotResponse {});
+        }
         let metadata = self.metadata.clone();
         let listed = request.snapshot_ids;
         let delete = async move {

@@ -7,6 +7,7 @@ mod backups;
 mod caches;
 mod capacity;
 mod claims;
+mod contents;
 mod create;
 mod delete;
 mod expand;

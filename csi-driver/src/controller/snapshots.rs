@@ -9,6 +9,7 @@ use ashlar_proto::rpc::metadata as pb;
 
 use super::ControllerService;
 use super::backups::Backup;
+use super::contents::SnapshotContent;
 use super::volumes::{PAGE_MAX, TOKEN_PREFIX};
 use crate::controller::snapshot_common::{csi_snapshot, is_ready, labels, parse};
 use crate::error::{Error, Result};
@@ -111,6 +112,9 @@ impl ControllerService {
         let Some(id) = backup.map(|backup| backup.0).or_else(|| parse(text)) else {
             return Ok(rpc::DeleteSnapshotResponse {});
         };
+        if Box::pin(SnapshotContent::keep(self.kubernetes.as_ref(), text)).await? {
+            return Ok(rpc::DeleteSnapshotResponse {});
+        }
         let metadata = self.metadata.clone();
         let drop = async move {
             let found = metadata.snapshot(id).await?;

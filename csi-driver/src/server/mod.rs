@@ -165,11 +165,11 @@ pub(crate) async fn serve_in_kubernetes(
         Some(account) => Some(Kubernetes::open(&account, options.driver_name.clone()).await?),
     };
     let controller = options.controller.then(|| {
-        ControllerService::new(metadata.clone(), shares.clone()).with_kubernetes(kubernetes)
+        ControllerService::new(metadata.clone(), shares.clone()).with_kubernetes(kubernetes.clone())
     });
-    let group_controller = options
-        .controller
-        .then(|| GroupControllerService::new(metadata.clone(), shares.clone()));
+    let group_controller = options.controller.then(|| {
+        GroupControllerService::new(metadata.clone(), shares.clone()).with_kubernetes(kubernetes)
+    });
     let snapshot_metadata = match options.controller {
         false => None,
         true => {

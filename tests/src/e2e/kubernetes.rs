@@ -76,6 +76,7 @@ fn path(collection: &str) -> String {
         "customresourcedefinitions" => ("apis/apiextensions.k8s.io/v1", false),
         "volumesnapshots" => ("apis/snapshot.storage.k8s.io/v1", true),
         "volumesnapshotcontents" => ("apis/snapshot.storage.k8s.io/v1", false),
+        "volumegroupsnapshotcontents" => ("apis/groupsnapshot.storage.k8s.io/v1", false),
         "storagenodes" | "storagepools" | "storagevolumes" | "volumereverts" | "volumeforks"
         | "restorepoints" => ("apis/ashlar.io/v1alpha1", true),
         _ => ("api/v1", true),
@@ -384,6 +385,34 @@ impl Kubernetes {
         let (path, body) = (path(collection), document.to_owned());
         let created = self.request(Method::POST, &path, "application/yaml", body);
         created.expect("an existing collection");
+    }
+
+    /// Defines the kinds of the snapshot controller. They have no schemas, unless
+    /// `ASHLAR_SNAPSHOT_CRDS` names the `config/crd` directory of external-snapshotter.
+    ///
+    /// # Panics
+    /// If that fails.
+    pub fn define_snapshots(&self) {
+        for (group, kind, scope) in [
+            ("snapshot", "VolumeSnapshot", "Namespaced"),
+            ("snapshot", "VolumeSnapshotContent", "Cluster"),
+            ("groupsnapshot", "VolumeGroupSnapshotContent", "Cluster"),
+        ] {
+            let (plural, group) = (kind.to_lowercase() + "s", format!("{group}.storage.k8s.io"));
+            if let Ok(directory) = std::env::var("ASHLAR_SNAPSHOT_CRDS") {
+                let real = fs::read_to_string(format!("{directory}/{group}_{plural}.yaml"));
+                self.create_yaml("customresourcedefinitions", &real.expect("a definition"));
+                continue;
+            }
+            let schema = json!({ "type": "object", "x-kubernetes-preserve-unknown-fields": true });
+            let version = json!({ "name": "v1", "served": true, "storage": true, "schema": { "openAPIV3Schema": schema } });
+            let approval = json!({ "api-approved.kubernetes.io": "unapproved, for a test" });
+            let definition = json!({
+                "metadata": { "name": format!("{plural}.{group}"), "annotations": approval },
+                "spec": { "group": group, "scope": scope, "names": { "kind": kind, "plural": plural }, "versions": [version] },
+            });
+            self.create("customresourcedefinitions", &definition);
+        }
     }
 
     /// Applies a merge patch to an object, or to `NAME/status`, if the object exists.

@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use crate::cluster::DISKLESS_WORKER;
-use crate::kubectl::{Kubectl, name};
+use crate::kubectl::{Kubectl, list, name, text};
 use crate::process::wait_until;
 use crate::release::{Release, install_prerequisites};
 use crate::workload::{ALL_READY, Writer, mount, pinned, pod, restored, snapshot};
@@ -32,6 +32,7 @@ pub fn run(release: &Release<'_>) {
     kubectl.exec("live", "echo unsynced >/data/note");
     snapshot(kubectl, "frozen", "live");
     cluster.on(DISKLESS_WORKER, "sysctl vm.dirty_writeback_centisecs=500");
+    let handle = delete_a_copy(kubectl, "frozen");
     mount(kubectl, &restored("copy", "frozen"));
     kubectl.finish(ALL_READY);
     assert_eq!(kubectl.exec("copy", "cat /data/note"), "unsynced\n");
@@ -57,7 +58,36 @@ pub fn run(release: &Release<'_>) {
     );
     trim(release);
     kubectl.finish("delete volumesnapshots --all");
+    wait_until("the deletion of the snapshot", || {
+        let all = release.query("snapshot list");
+        list(&all).iter().all(|s| s["id"] != handle).then_some(())
+    });
     release.upgrade(&["csi.trim.intervalSeconds=86400"]);
+}
+
+/// Copies a VolumeSnapshot and its content as a restore tool does, and deletes the copy. Returns
+/// the handle of the snapshot, which the original must still have.
+fn delete_a_copy(kubectl: Kubectl<'_>, original: &str) -> Value {
+    let snapshot = kubectl.get(&format!("volumesnapshot/{original}"));
+    let content = text(&snapshot["status"]["boundVolumeSnapshotContentName"]);
+    let mut content = kubectl.get(&format!("volumesnapshotcontent/{content}"));
+    let handle = content["status"].take()["snapshotHandle"].take();
+    let metadata = json!({ "name": "twin", "namespace": snapshot["metadata"]["namespace"] });
+    content["metadata"] = json!({ "name": "twin" });
+    content["spec"]["source"] = json!({ "snapshotHandle": handle });
+    content["spec"]["volumeSnapshotRef"] = metadata.clone();
+    assert_eq!(content["spec"]["deletionPolicy"], "Delete");
+    kubectl.apply(&content);
+    kubectl.apply(&json!({
+        "apiVersion": snapshot["apiVersion"],
+        "kind": "VolumeSnapshot",
+        "metadata": metadata,
+        "spec": { "source": { "volumeSnapshotContentName": "twin" } },
+    }));
+    kubectl.wait_for("volumesnapshot/twin", "/status/readyToUse", true);
+    kubectl.finish("delete volumesnapshot twin");
+    assert!(kubectl.get("volumesnapshotcontent/twin").is_null());
+    handle
 }
 
 /// Requests a revert, stops the claim's pod, and starts an idle one after the request has ended.

@@ -103,27 +103,7 @@ impl Site {
 
     /// Adds what the plugin looks for: the snapshot kinds, a node with the driver, a metadata pod.
     pub fn prepare_plugin(&self) {
-        for (kind, scope) in [
-            ("VolumeSnapshot", "Namespaced"),
-            ("VolumeSnapshotContent", "Cluster"),
-        ] {
-            let (plural, group) = (kind.to_lowercase() + "s", "snapshot.storage.k8s.io");
-            let schema = json!({ "type": "object", "x-kubernetes-preserve-unknown-fields": true });
-            let version = json!({ "name": "v1", "served": true, "storage": true, "schema": { "openAPIV3Schema": schema } });
-            let approval = json!({ "api-approved.kubernetes.io": "unapproved, for a test" });
-            let definition = json!({
-                "metadata": { "name": format!("{plural}.{group}"), "annotations": approval },
-                "spec": { "group": group, "scope": scope, "names": { "kind": kind, "plural": plural }, "versions": [version] },
-            });
-            // With the `config/crd` directory of external-snapshotter, its schemas apply.
-            match std::env::var("ASHLAR_SNAPSHOT_CRDS") {
-                Ok(directory) => {
-                    let real = fs::read_to_string(format!("{directory}/{group}_{plural}.yaml"));
-                    (self.api).create_yaml("customresourcedefinitions", &real.unwrap());
-                }
-                Err(_) => self.api.create("customresourcedefinitions", &definition),
-            }
-        }
+        self.api.define_snapshots();
         let node = json!({ "name": "node-1" });
         self.api.create("nodes", &json!({ "metadata": node }));
         let drivers = json!({ "drivers": [{ "name": DRIVER, "nodeID": "node-1" }] });

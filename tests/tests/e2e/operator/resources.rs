@@ -51,7 +51,7 @@ pub fn a_claim_is_shown_and_reverted(world: &World) {
     assert_eq!(volume["status"]["replicas"][2]["state"], "InSync");
     world.wait_views_agree();
     let id = &volume["status"]["id"];
-    define_snapshots(world);
+    world.api.define_snapshots();
     bind_snapshot(
         world,
         "one",
@@ -135,30 +135,6 @@ fn bind_claim(world: &World, volume: &Value) {
             collection,
             &json!({ "metadata": { "name": "data" }, "spec": spec }),
         );
-    }
-}
-
-/// The two kinds of the snapshot controller, without their schemas.
-fn define_snapshots(world: &World) {
-    for (kind, scope) in [
-        ("VolumeSnapshot", "Namespaced"),
-        ("VolumeSnapshotContent", "Cluster"),
-    ] {
-        let plural = kind.to_lowercase() + "s";
-        let schema = json!({ "type": "object", "x-kubernetes-preserve-unknown-fields": true });
-        let definition = json!({
-            "metadata": {
-                "name": format!("{plural}.{SNAPSHOTS}"),
-                "annotations": { "api-approved.kubernetes.io": "unapproved" },
-            },
-            "spec": {
-                "group": SNAPSHOTS,
-                "scope": scope,
-                "names": { "kind": kind, "plural": plural },
-                "versions": [{ "name": "v1", "served": true, "storage": true, "schema": { "openAPIV3Schema": schema } }],
-            },
-        });
-        world.api.create("customresourcedefinitions", &definition);
     }
 }
 
