@@ -28,11 +28,8 @@ pub fn run(release: &Release<'_>) {
         status["reports"][0]["last_known"]["age_seconds"].is_u64(),
         "{output:?}"
     );
-    assert!(
-        cluster
-            .plugin("events --kind=request")
-            .contains("CreateVolume")
-    );
+    let events = cluster.plugin("events --kind=request --output=json");
+    assert!(events.contains(r#""CreateVolume""#), "{events}");
     let member = Dashboard::open(cluster, "").request("api/v1/member", None);
     assert!(member["problem"].is_string(), "{member}");
 
