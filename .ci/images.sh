@@ -35,8 +35,8 @@ days_max=30
 base_max=110
 packages_max=110
 programs_max=90
-# Debug builds are never shipped.
-case $mode:$programs in check:*/debug) programs_max=130 ;; esac
+# Debug builds are never shipped, and their size depends on the test suite's optimization level.
+case $mode:$programs in check:*/debug) programs_max= ;; esac
 
 skip() {
     echo "SKIPPED the images: $1" >&2
@@ -258,7 +258,7 @@ nothing_needless() {
 # The size in MiB of the programs in an image's tree.
 programs_of() {
     size=$(du -sm "$1/usr/local/bin" | cut -f 1)
-    [ "$size" -le $programs_max ] || fail "$2's programs have $size MiB, more than $programs_max"
+    [ -z "$programs_max" ] || [ "$size" -le "$programs_max" ] || fail "$2's programs have $size MiB, more than $programs_max"
     echo "$size"
 }
 # Of how this machine comes to packages nothing is left.
