@@ -20,9 +20,9 @@ pub const MAKE_ON_TWO: &str = "mkdir -p /wal\nfor i in 0 1; do mkfs.ext4 -q -E n
 pub const MOUNT_TWO: &str =
     "mkdir -p /wal\nmount /dev/nbd0 /pg\nmount /dev/nbd1 /wal\nrm -f /pg/data/postmaster.pid\n";
 
-/// Starts the database in /pg/data.
-pub const START: &str = "as PG/pg_ctl -D /pg/data -w -t 60 -l /pg/log -o '-c unix_socket_directories=/run/postgresql \
-    -c listen_addresses= -c shared_buffers=64MB' start\n";
+/// Starts the database in /pg/data. Crash recovery can take minutes on a busy machine.
+pub const START: &str = "as PG/pg_ctl -D /pg/data -w -t 180 -l /pg/log -o '-c unix_socket_directories=/run/postgresql \
+    -c listen_addresses= -c shared_buffers=64MB' start || { tail -n 30 /pg/log; exit 1; }\n";
 
 /// Adds to the ledger, up to ten rows a second, with pgbench beside it. pgbench keeps its history: each of its transactions must be there as a whole, or
 /// not at all. One psql does it all: to start a program takes seconds in a busy node. So does pgbench's first commit, which the ledger waits for: who
