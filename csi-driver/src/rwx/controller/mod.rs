@@ -35,6 +35,7 @@ use ashlar_proto::rpc::metadata as pb;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::json;
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tonic::Status;
 
@@ -63,6 +64,9 @@ const PUBLISH_LIMIT: Duration = Duration::from_secs(25);
 const PUBLISH_PAUSE: Duration = Duration::from_millis(250);
 /// Changes of a record that may be lost to somebody quicker.
 const TRIES_MAX: u32 = 20;
+/// Services that are created at once. The API server aborts a request that times out, so a slow one
+/// may finish none of a larger burst.
+const CREATIONS_MAX: usize = 4;
 
 /// How shares are served.
 #[derive(Clone, Debug)]
@@ -89,6 +93,7 @@ struct Inner {
     driver_name: String,
     /// When this process began.
     started: Instant,
+    creations: Semaphore,
 }
 
 impl fmt::Debug for Shares {
@@ -175,6 +180,7 @@ impl Shares {
             options,
             driver_name,
             started: Instant::now(),
+            creations: Semaphore::new(CREATIONS_MAX),
         };
         Ok(Self {
             inner: Arc::new(inner),
@@ -496,6 +502,7 @@ impl Shares {
                 "ports": [{ "name": "nfs", "port": crate::mounter::nfs::NFS_PORT, "protocol": "TCP" }],
             },
         });
+        let _permit = self.inner.creations.acquire().await;
         self.inner.api.own().create(&service).await
     }
 
@@ -509,3 +516,6 @@ impl Shares {
         self.inner.api.own().patch(service, change).await
     }
 }
+
+#[cfg(test)]
+mod tests;
