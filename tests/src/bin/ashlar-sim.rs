@@ -54,6 +54,9 @@ struct Args {
     /// With --permanent, draw only these kinds of stored objects
     #[arg(long, requires = "permanent", value_delimiter = ',')]
     objects: Vec<ObjectKind>,
+    /// With --permanent, put all volumes into one anti-affinity set
+    #[arg(long, requires = "permanent")]
+    one_set: bool,
     /// Number of threads [default: one per CPU]
     #[arg(long)]
     threads: Option<NonZero<usize>>,
@@ -199,6 +202,7 @@ fn main() -> ExitCode {
 /// Runs or replays seeds with permanent faults.
 fn run_permanent(args: &Args, first: u64, trace: Trace) -> ExitCode {
     let mut options = permanent::Options {
+        is_one_set: args.one_set,
         planted: args.planted,
         trace,
         ..permanent::Options::default()
@@ -211,6 +215,9 @@ fn run_permanent(args: &Args, first: u64, trace: Trace) -> ExitCode {
     if !args.objects.is_empty() {
         options.objects.clone_from(&args.objects);
         flags += &format!(" --objects {}", value_names(&args.objects));
+    }
+    if args.one_set {
+        flags += " --one-set";
     }
     if let Some(bug) = args.planted {
         flags += &format!(" --planted {bug:?}");

@@ -273,7 +273,15 @@ fn create_clone(
         source: Some(Source::SnapshotId(snapshot.to_vec())),
         ..pb::CreateVolumeRequest::default()
     };
-    let index = create_volume(world, request)?;
+    let source = world.objects[parent].volume;
+    let is_moving = |w: &World| w.with_state(|s| s.volume(source).is_some_and(|v| v.is_moving()));
+    let index = loop {
+        match create_volume(world, request.clone()) {
+            // Small disks are rebalanced even before a fault, and C6 can reject a clone meanwhile.
+            Err(_) if is_moving(world) && world.run_until(LIMIT_MS, |w| !is_moving(w))? => {}
+            created => break created?,
+        }
+    };
     world.objects[index].ledger = world.objects[parent].ledger.clone();
     world.open(index, Mode::Exclusive)?;
     let (first, count) = (HOT, 1);

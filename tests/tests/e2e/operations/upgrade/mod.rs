@@ -90,6 +90,17 @@ fn replace(cluster: &Cluster, writer: &Writer, process: &str, by: Option<&Releas
     }
 }
 
+/// Unlike this release, an older leader does not retry when the client holds its writes late (S3).
+fn take_snapshot(cluster: &Cluster, name: &str) {
+    wait_until("a snapshot", LIMIT, || {
+        let output = cluster.ashlar(&["snapshot", "create", "v", "--name", name]);
+        let error = String::from_utf8_lossy(&output.stderr);
+        let is_taken = output.status.success();
+        assert!(is_taken || error.contains("; try again"), "{error}");
+        is_taken.then_some(())
+    });
+}
+
 fn processes() -> Vec<String> {
     let members = (1..=3).map(|n| format!("metadata-{n}"));
     members
@@ -282,7 +293,7 @@ fn upgrade_under_io(old: &Release) {
         if n < 5 {
             // Old and new work together, and what only the new know is not used.
             assert_eq!(level(&cluster), old.level, "after {process}");
-            cluster.ok(&["snapshot", "create", "v", "--name", &format!("s{n}")]);
+            take_snapshot(&cluster, &format!("s{n}"));
             let early = cluster.ashlar(&["metadata", "recover", "--from-disks", "--yes"]);
             assert!(early.status.success(), "there is nothing to recover");
         }
