@@ -14,7 +14,7 @@ use crate::model::Volume;
 impl Placer<'_> {
     /// Finds a disk for what a volume has on `from`, or for some groups of it; `wanted` if it will do.
     pub fn place(&mut self, volume: &Volume, from: DiskId, wanted: Option<DiskId>) -> Place {
-        if let Some(place) = self.place_beside_parent(volume, from, wanted) {
+        if let Some(place) = self.place_beside_parent(volume, from, wanted, true) {
             return place;
         }
         let groups = volume.groups_to_move(from);

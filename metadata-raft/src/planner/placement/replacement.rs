@@ -276,11 +276,13 @@ impl<'a> Placer<'a> {
     }
 
     /// Finds a disk on which a clone's replica would inherit, and so needs only its own bytes (C8).
+    /// With `may_copy`, it is enough that one of the moving groups inherits.
     pub(in crate::planner) fn place_beside_parent(
         &mut self,
         clone: &Volume,
         from: DiskId,
         wanted: Option<DiskId>,
+        may_copy: bool,
     ) -> Option<Place> {
         let (state, view) = (self.state, self.view);
         let parent = state.volume(clone.parent?.volume)?;
@@ -319,8 +321,12 @@ impl<'a> Placer<'a> {
                 taken.partition(|(g, _)| has_chunks(parent, disk, *g, clone.groups.len()));
             let is_complete = is_first || shared.len() + copied.len() == moving.len();
             let bytes = own * shared.len() as u64 + full * copied.len() as u64;
-            (is_complete && !shared.is_empty() && !target.is_taken() && target.holds(bytes))
-                .then_some((copied.len(), disk, bytes))
+            let inherits = !shared.is_empty() && (may_copy || copied.is_empty());
+            (is_complete && inherits && !target.is_taken() && target.holds(bytes)).then_some((
+                copied.len(),
+                disk,
+                bytes,
+            ))
         };
         let disks = parent.disks().into_iter();
         let disks =

@@ -132,7 +132,8 @@ impl Round<'_> {
         {
             return Some(self.placer.place(volume, from, Some(idle)));
         }
-        let place = self.placer.place_beside_parent(volume, from, wanted);
+        // Where the parent has only some of the groups, the others would be copied for good.
+        let place = self.placer.place_beside_parent(volume, from, wanted, false);
         if let (None, Some(parents)) = (&place, &mut self.parents) {
             parents.followers.insert((volume.id, from), parent);
         }
@@ -196,7 +197,7 @@ impl Round<'_> {
         let (place, reason) = match must_leave {
             true => (Some(self.placer.place(clone, from, None)), Reason::Migrated),
             false => (
-                self.placer.place_beside_parent(clone, from, None),
+                self.placer.place_beside_parent(clone, from, None, true),
                 Reason::Drained,
             ),
         };
