@@ -143,8 +143,8 @@ fn anti_affinity_delays_no_repair_and_no_drain() {
         is_one_set: true,
         ..Options::default()
     };
-    // In seed 622, a clone could join one of its parent's two groups before both have moved.
-    for seed in (0..times("ASHLAR_SIM_SET_SEEDS", 15, 1_000)).chain([622]) {
+    // In the last two, a clone loses its sharing unless it waits for both groups of its parent.
+    for seed in (0..times("ASHLAR_SIM_SET_SEEDS", 15, 1_000)).chain([622, 928]) {
         let violations = permanent::run(seed, &options).violations;
         assert_eq!(violations, Vec::<String>::new(), "seed {seed}");
     }

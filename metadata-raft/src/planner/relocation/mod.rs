@@ -331,12 +331,9 @@ impl Round<'_> {
     /// Ends moves of which the former replica was only kept for clones that have left by now. Not while a good copy is away, which nobody may have noticed: the
     /// former one could be the last that lives.
     fn release(&mut self) {
-        let (state, view, kept) = (self.state, self.view, self.kept);
+        let (state, kept) = (self.state, self.kept);
         for volume in state.lingering().filter(|v| !kept(v.id)) {
-            if misses_a_replica(volume, view) {
-                continue;
-            }
-            let ended = state.move_to_end(volume);
+            let ended = self.releasable(volume);
             self.plan.moves.extend(ended.map(|(from, to)| Move {
                 volume: volume.id,
                 from,
@@ -344,6 +341,12 @@ impl Round<'_> {
                 reason: Reason::Released,
             }));
         }
+    }
+
+    /// A move whose old replica can go now.
+    fn releasable(&self, volume: &Volume) -> Option<(DiskId, DiskId)> {
+        let ended = self.state.move_to_end(volume);
+        ended.filter(|_| !misses_a_replica(volume, self.view))
     }
 
     /// Adds a move that the placer has counted.
@@ -439,7 +442,8 @@ impl Round<'_> {
                 Service::InUse | Service::Cordoned => None,
             };
             let place = self.place_or_await_parent(volume, one.disk, wanted);
-            if !matches!(place, Some(Place::Nowhere(_))) {
+            // An old replica that this round releases may be all that is in its way.
+            if !matches!(place, Some(Place::Nowhere(_))) || self.releasable(volume).is_some() {
                 self.about_to_move.insert(one.volume);
             }
             let Some(place) = place else {
