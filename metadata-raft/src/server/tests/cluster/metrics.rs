@@ -95,7 +95,10 @@ async fn the_leader_tells_of_the_cluster_and_every_member_of_itself() {
     cluster.keep_alive([]);
     let text = eventually("silence is told", || async {
         let text = observer.render().await.unwrap();
-        shows(&text, "ashlar_metadata_nodes{state=\"silent\"}", "3").then_some(text)
+        // A scrape reads these two at different times.
+        let is_silent = shows(&text, "ashlar_metadata_nodes{state=\"silent\"}", "3")
+            && shows(&text, "ashlar_metadata_attachments_silent", "1");
+        is_silent.then_some(text)
     })
     .await;
     for (series, value) in [
@@ -108,7 +111,6 @@ async fn the_leader_tells_of_the_cluster_and_every_member_of_itself() {
         ("ashlar_metadata_volumes{health=\"ok\"}", "0"),
         ("ashlar_metadata_volumes{health=\"waiting\"}", "3"),
         ("ashlar_metadata_volumes_attached", "2"),
-        ("ashlar_metadata_attachments_silent", "1"),
         ("ashlar_metadata_replicas{state=\"in_sync\"}", "9"),
         ("ashlar_metadata_replicas_to_drop", "3"),
         ("ashlar_metadata_schedule_failing{schedule=\"rare\"}", "0"),
