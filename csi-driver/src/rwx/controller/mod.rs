@@ -502,7 +502,14 @@ impl Shares {
                 "ports": [{ "name": "nfs", "port": crate::mounter::nfs::NFS_PORT, "protocol": "TCP" }],
             },
         });
-        let _permit = self.inner.creations.acquire().await;
+        // A deleted Service does not queue, because pods hang without it.
+        let _permit = match address {
+            Some(_) => None,
+            None => tokio::time::timeout(PUBLISH_LIMIT, self.inner.creations.acquire())
+                .await
+                .map_err(|_| ApiError::Unavailable("still creating other Services".to_owned()))?
+                .ok(),
+        };
         self.inner.api.own().create(&service).await
     }
 

@@ -1,3 +1,4 @@
+//! Requests of the RWX controller to a mock API server.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use std::sync::atomic::{AtomicUsize, Ordering};

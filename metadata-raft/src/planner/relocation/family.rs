@@ -126,14 +126,18 @@ impl Round<'_> {
         else {
             return Some(self.placer.place(volume, from, wanted));
         };
-        if progress.is_some_and(|p| p.is_overdue)
-            && !self.plan.moves.iter().any(|one| one.volume == parent)
+        let is_overdue = progress.is_some_and(|p| p.is_overdue);
+        let mut moves = self.plan.moves.iter();
+        if is_overdue
+            && !moves.any(|one| one.volume == parent && !matches!(one.reason, Reason::Released))
             && let Some(idle) = self.idle_disk(volume, from, wanted)
         {
             return Some(self.placer.place(volume, from, Some(idle)));
         }
         // Where the parent has only some of the groups, the others would be copied for good.
-        let place = self.placer.place_beside_parent(volume, from, wanted, false);
+        let place = self
+            .placer
+            .place_beside_parent(volume, from, wanted, is_overdue);
         if let (None, Some(parents)) = (&place, &mut self.parents) {
             parents.followers.insert((volume.id, from), parent);
         }

@@ -442,8 +442,11 @@ impl Round<'_> {
                 Service::InUse | Service::Cordoned => None,
             };
             let place = self.place_or_await_parent(volume, one.disk, wanted);
-            // An old replica that this round releases may be all that is in its way.
-            if !matches!(place, Some(Place::Nowhere(_))) || self.releasable(volume).is_some() {
+            // An offline replica that this round releases may be all that is in its way.
+            let is_released = |(from, _)| !self.view.alive(from);
+            if !matches!(place, Some(Place::Nowhere(_)))
+                || self.releasable(volume).is_some_and(is_released)
+            {
                 self.about_to_move.insert(one.volume);
             }
             let Some(place) = place else {
